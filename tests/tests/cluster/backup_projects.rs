@@ -71,6 +71,11 @@ fn backups_stay_in_their_project_and_keep_their_protection_in_any_cluster() {
     assert_eq!(backups(new.command(LIST)), all);
     for (site, name) in [(&old, "old-shop"), (&new, "new-shop")] {
         let tenant = credential(site, name, "shop");
+        if name == "new-shop" {
+            assert_eq!(backups(tenant(LIST)), []);
+            assert!(refusal(tenant("backup restore db copy")).contains("--share-foreign"));
+            site.run("backup target set shared --share-foreign shop");
+        }
         assert_eq!(backups(tenant(LIST)), all[2..]);
         for other in [all[0].1.as_str(), "default/db@first", CLAIM] {
             let message = refusal(tenant(&format!("backup restore {other} stolen")));
@@ -92,6 +97,12 @@ fn backups_stay_in_their_project_and_keep_their_protection_in_any_cluster() {
         assert!(refusal(site.command("backup create shop/copy@closed")).contains("may not use"));
         site.run("backup target set shared --all-projects");
     }
+
+    // A standby gets no more once its foreign backups are no longer shared.
+    let tenant = credential(&new, "follower", "shop");
+    succeed(&mut tenant("backup restore db standby --standby"));
+    new.run("backup target set shared --share-foreign=");
+    assert!(refusal(tenant("volume promote standby")).contains("can no longer read"));
 
     // A volume takes its backups along, and a standby that stays behind gets no more.
     let tenant = credential(&old, "keeper", "shop");

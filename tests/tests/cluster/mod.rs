@@ -4,6 +4,7 @@ mod addresses;
 mod administration;
 mod backup_projects;
 mod backup_recovery;
+mod backup_targets;
 mod backups;
 mod backups_of_0_5;
 mod buckets;

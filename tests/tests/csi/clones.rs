@@ -84,6 +84,7 @@ fn snapshot_class_makes_backups_that_a_new_cluster_restores() {
     drop((plugin, cluster));
 
     let (plugin, cluster) = start();
+    cluster.run(&["backup", "target", "set", "offsite", "--share-foreign", "kubernetes"]);
     assert!(list(&plugin, "", &second)[0].ready_to_use);
     let request = clone_request("restored", of_snapshot(&second), 32 * MIB);
     let restored = plugin.volume(&request);

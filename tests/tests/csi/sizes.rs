@@ -140,6 +140,8 @@ fn backup_keeps_the_size_of_its_claim_in_another_cluster() {
     drop((plugin, cluster));
 
     let (plugin, cluster) = start();
+    assert_eq!(list(&plugin, "", &backup.snapshot_id), []);
+    cluster.run(&["backup", "target", "set", "offsite", "--share-foreign", "kubernetes"]);
     assert_eq!(list(&plugin, "", &backup.snapshot_id)[0].size_bytes, 20 * MB);
     let restored = plugin.volume(&clone_request("restored", of_snapshot(&backup.snapshot_id), 20 * MB));
     assert_eq!((restored.capacity_bytes, actual_bytes(&cluster, &restored.volume_id)), (20 * MB, 20 * MIB));

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ashlar_cipher::Keyring;
 use ashlar_control::ids::{DeviceId, Layer, VolumeId};
+use ashlar_control::report::TargetCheck;
 use ashlar_control::volumes::Primary;
 use ashlar_io::PrimaryEpoch;
 use ashlar_nvme::Status;
@@ -423,6 +424,11 @@ impl<E: Environment> Agent<E> {
 
     pub(crate) fn watch_device_counters(&self) -> watch::Receiver<Option<DeviceCounters>> {
         self.reporter.watch_device_counters()
+    }
+
+    /// Reports whether this node can read each backup target.
+    pub fn report_backup_targets(&self, checks: BTreeMap<String, TargetCheck>) {
+        self.reporter.update(|report| report.summary.backup_targets = checks);
     }
 
     /// Applies the contents of the keyring file, or the reason that it is unusable. Call it periodically: keys that

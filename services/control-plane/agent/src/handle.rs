@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use ashlar_cipher::Keyring;
 use ashlar_control::ids::{DeviceId, Layer, ReplicaId, VolumeId};
+use ashlar_control::report::TargetCheck;
 use ashlar_control::volumes::Primary;
 use ashlar_io::PrimaryEpoch;
 use ashlar_volume::data_core::CoreTimings;
@@ -45,6 +46,7 @@ enum Request {
     BackUpRecord(VolumeId, Reply<()>),
     StoreCommitted(Reply<()>),
     ReportHostPaths(Reply<()>),
+    ReportBackupTargets(BTreeMap<String, TargetCheck>, Reply<()>),
     VolumeStatuses(VolumeSelection, Reply<Vec<VolumeStatus>>),
     ReplicaUsage(Vec<VolumeId>, Reply<BTreeMap<ReplicaId, u64>>),
     Timings(VolumeId, Reply<Vec<CoreTimings>>),
@@ -82,6 +84,7 @@ impl Queues {
             | Request::BackUpRecord(..)
             | Request::StoreCommitted(..)
             | Request::Timings(..)
+            | Request::ReportBackupTargets(..)
             | Request::AddDevice(..)
             | Request::ImportDevices(..)
             | Request::RemoveDevice(..) => &self.others,
@@ -201,6 +204,14 @@ impl AgentHandle {
         self.call(Request::ReportHostPaths).await
     }
 
+    /// See [`Agent::report_backup_targets`].
+    pub async fn report_backup_targets(
+        &self,
+        checks: BTreeMap<String, TargetCheck>,
+    ) -> Result<(), AgentError> {
+        self.call(|reply| Request::ReportBackupTargets(checks, reply)).await
+    }
+
     /// See [`Agent::volume_statuses`].
     pub async fn volume_statuses(&self, selection: VolumeSelection) -> Result<Vec<VolumeStatus>, AgentError> {
         self.call(|reply| Request::VolumeStatuses(selection, reply)).await
@@ -282,6 +293,10 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
         Request::StoreCommitted(reply) => respond(reply, agent.store_committed().await),
         Request::BackUpRecord(volume, reply) => respond(reply, agent.back_up_record(volume).await),
         Request::ReportHostPaths(reply) => respond(reply, agent.report_host_paths().await),
+        Request::ReportBackupTargets(checks, reply) => {
+            agent.report_backup_targets(checks);
+            respond(reply, Ok(()));
+        }
         Request::VolumeStatuses(selection, reply) => respond(reply, agent.volume_statuses(selection).await),
         Request::ReplicaUsage(volumes, reply) => {
             let usage = agent.engine().reporter().replica_usage(volumes).await;

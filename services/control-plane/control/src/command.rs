@@ -97,9 +97,7 @@ impl Command {
             }
             Self::Policy(command) => command.feature_level(),
             Self::Credential(command) => command.feature_level(),
-            Self::Backup(command) if matches!(**command, BackupCommand::RecordSeriesDeletion { .. }) => {
-                FeatureLevel::V0_7
-            }
+            Self::Backup(command) => command.feature_level(),
             Self::Cluster(ClusterCommand::AddToken { creator: Some(_), .. })
             | Self::Host(HostCommand::PinHolder(_))
             | Self::Integrity(IntegrityCommand::ReportRestoredNode { .. })

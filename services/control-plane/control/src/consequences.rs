@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 use crate::backups::describe_age;
 use crate::policies::{self, Expiring, Policy, PolicyScope};
 use crate::state::State;
-use crate::volumes::{Volume, WriteCache};
+use crate::volumes::{Presence, Volume, WriteCache};
 use crate::{Size, trash};
 
 /// The number of names that the description of a consequence lists.
@@ -59,6 +60,9 @@ pub fn between(before: &State, after: &State) -> Vec<Consequence> {
             ends.entry(end).or_default().push(new.name.clone());
         }
     }
+    for (end, volume) in policies_losing_their_target(before, after) {
+        ends.entry(end).or_default().push(volume);
+    }
     let expiries = policies::newly_expiring(before, after, &reassigned).into_iter().map(Consequence::Expiry);
     let ends = ends.into_iter().map(|(end, mut volumes)| {
         volumes.sort();
@@ -85,16 +89,46 @@ fn of_settings(state: &State, old: &Volume, new: &Volume) -> Vec<Consequence> {
 }
 
 fn ended_policies<'a>(old: &'a Volume, new: &'a Volume) -> impl Iterator<Item = PolicyEnd> + 'a {
-    old.policies.iter().filter_map(|assignment| {
-        let policy = &assignment.policy;
-        let mut current = new.policies.iter().map(|assignment| &assignment.policy);
-        let successor = current.find(|other| other.is(&policy.name, policy.target.as_deref()));
+    policies_of(old).filter_map(|policy| {
+        let successor = policies_of(new).find(|other| other.is(&policy.name, policy.target.as_deref()));
         (!successor.is_some_and(|successor| has_same_owner(policy, successor))).then(|| PolicyEnd {
             policy: policy.full_name(&old.name),
             target: policy.target.clone(),
             successor: successor.map(|successor| successor.full_name(&new.name)),
         })
     })
+}
+
+/// Includes the policies that a volume in the trash would get back.
+fn policies_of(volume: &Volume) -> impl Iterator<Item = &Arc<Policy>> {
+    let suspended = match &volume.presence {
+        Presence::Trashed(entry) => entry.policies.as_slice(),
+        _ => &[],
+    };
+    volume.policies.iter().map(|assignment| &assignment.policy).chain(suspended)
+}
+
+/// Returns each policy whose target has been closed to the project of its volume, with the name of that volume.
+fn policies_losing_their_target(before: &State, after: &State) -> Vec<(PolicyEnd, String)> {
+    let mut found = Vec::new();
+    for (name, new) in &after.backups.targets {
+        let Some(old) = before.backups.targets.get(name).filter(|old| old.projects != new.projects) else {
+            continue;
+        };
+        let is_shut_out =
+            |volume: &&Volume| old.is_open_to(volume.project()) && !new.is_open_to(volume.project());
+        for volume in after.volumes.values().filter(is_shut_out) {
+            for policy in policies_of(volume).filter(|policy| policy.target.as_ref() == Some(name)) {
+                let end = PolicyEnd {
+                    policy: policy.full_name(&volume.name),
+                    target: policy.target.clone(),
+                    successor: None,
+                };
+                found.push((end, volume.name.clone()));
+            }
+        }
+    }
+    found
 }
 
 fn has_same_owner(a: &Policy, b: &Policy) -> bool {

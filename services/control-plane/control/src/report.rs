@@ -78,6 +78,9 @@ pub struct NodeSummary {
     /// Whether the transfer process of a backup directory has run without Landlock (BACKUP B13).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unconfined_transfers: bool,
+    /// The latest attempt to read each backup target, by name (BACKUP B14).
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub backup_targets: BTreeMap<String, TargetCheck>,
     /// The resource that the process has recently lacked, and the error that showed it (CONTROL C16).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resource_shortage: Option<String>,
@@ -93,6 +96,16 @@ pub struct NodeSummary {
     /// The current or recent time without a leader.
     #[serde(skip_serializing_if = "crate::state::is_default")]
     pub leader_gap: LeaderGap,
+}
+
+/// An attempt of a node to read a backup target.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TargetCheck {
+    /// The state in which the node first saw the settings that it has used.
+    pub revision: StateRevision,
+    /// Names the target.
+    pub error: Option<String>,
 }
 
 /// A time in which a member knew no leader (CONTROL C88).

@@ -177,6 +177,7 @@ impl Operator {
 
     async fn set_verify_interval(&self, interval_s: u32) {
         self.change_backups(BackupCommand::UpdateTarget {
+            foreign_readers: None,
             name: TARGET.to_owned(),
             bandwidth_limit: None,
             verify_interval_s: Some(interval_s),

@@ -99,7 +99,7 @@ impl Operator {
             Some(BackupTarget { display_name: TARGET.to_owned(), url: "/".to_owned(), ..Default::default() });
         let encryption_key = self.cluster.backups.key.borrow().clone();
         let secrets = Some(BackupSecrets { encryption_key, ..Default::default() });
-        let request = SetBackupTargetRequest { target, secrets, replace: false };
+        let request = SetBackupTargetRequest { confirmation: String::new(), target, secrets, replace: false };
         let added = self.on_node(async |client| workflows::backups::set_target(client, request).await).await;
         added.map(drop).ok_or_else(|| "failed to add the backup target".to_owned())
     }

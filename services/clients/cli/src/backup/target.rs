@@ -11,7 +11,8 @@ use ashlar_client::units::{InvalidValue, parse_size};
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::{
     BackupSecrets, BackupTarget, BackupTargetProjects, BucketAddressing, DeleteBackupTargetRequest,
-    ListBackupTargetsRequest, ListBackupTargetsResponse, SetBackupTargetRequest, UpdateBackupTargetRequest,
+    ListBackupTargetsRequest, ListBackupTargetsResponse, SetBackupTargetRequest, SetBackupTargetResponse,
+    UpdateBackupTargetRequest,
 };
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
@@ -80,12 +81,18 @@ pub(crate) struct AddArgs {
     /// Let only these projects use the target [default: all]
     #[arg(long, value_name = "PROJECTS", value_delimiter = ',')]
     projects: Vec<String>,
+    /// Let these projects read the foreign backups that are stored under their names
+    #[arg(long, value_name = "PROJECTS", value_delimiter = ',')]
+    share_foreign: Vec<String>,
     /// Only restore from the target
     #[arg(long)]
     read_only: bool,
     /// Replace all settings and secrets of an existing target
     #[arg(long)]
     replace: bool,
+    /// Confirm that the policies of other projects lose the target
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -109,6 +116,12 @@ pub(crate) struct SetArgs {
     /// Let all projects use the target
     #[arg(long, group = "change", conflicts_with = "projects")]
     all_projects: bool,
+    /// Let only these projects read the foreign backups that are stored under their names, or none with ''
+    #[arg(long, value_name = "PROJECTS", value_delimiter = ',', group = "change")]
+    share_foreign: Option<Vec<String>>,
+    /// Confirm that the policies of other projects lose the target
+    #[arg(long)]
+    yes: bool,
     /// Take new S3 credentials from the environment, as `add` does. The key of the backups is kept
     #[arg(long, group = "change")]
     credentials: bool,
@@ -204,9 +217,8 @@ pub(super) fn run(command: &TargetCommand, format: Format) -> Outcome {
     }
 }
 
-fn add(
-    AddArgs { name, url, access, bandwidth_limit, verify_every, projects, read_only, replace, wait }: &AddArgs,
-) -> Outcome {
+fn add(args: &AddArgs) -> Outcome {
+    let AddArgs { name, url, access, bandwidth_limit, verify_every, projects, read_only, replace, .. } = args;
     let (target, secrets) = access.load(url)?;
     let expiry = expiry_note(&secrets);
     let target = Some(BackupTarget {
@@ -215,13 +227,26 @@ fn add(
         bandwidth_limit_bytes_per_second: bandwidth_limit.unwrap_or(0),
         verify_interval_seconds: *verify_every,
         projects: projects.clone(),
+        foreign_readers: args.share_foreign.clone(),
         ..target
     });
-    let request = SetBackupTargetRequest { target, secrets: Some(secrets), replace: *replace };
-    let response = wait.per_request().call(&format!("adding backup target {name}"), async |channel| {
-        BackupServiceClient::new(channel).set_backup_target(request).await
-    })?;
-    let target = response.into_inner().target.unwrap_or_default();
+    let request = SetBackupTargetRequest {
+        target,
+        secrets: Some(secrets),
+        replace: *replace,
+        confirmation: String::new(),
+    };
+    let action = format!("adding backup target {name}");
+    let response =
+        args.wait.per_request().call_confirmed(&action, args.yes, async |channel, confirmation| {
+            let request = SetBackupTargetRequest { confirmation, ..request.clone() };
+            BackupServiceClient::new(channel).set_backup_target(request).await
+        })?;
+    let SetBackupTargetResponse { target, node_errors } = response.into_inner();
+    for error in node_errors {
+        output::note(&format!("ashlar: warning: {error}"));
+    }
+    let target = target.unwrap_or_default();
     let note = if target.key_id.is_empty() {
         "its backups are not encrypted"
     } else {
@@ -247,10 +272,17 @@ fn set(args: &SetArgs) -> Outcome {
         bandwidth_limit_bytes_per_second: args.bandwidth_limit,
         verify_interval_seconds: args.verify_every,
         projects: sets_projects.then(|| BackupTargetProjects { projects: args.projects.clone() }),
+        foreign_readers: args.share_foreign.clone().map(|mut projects| {
+            projects.retain(|project| !project.is_empty());
+            BackupTargetProjects { projects }
+        }),
         credentials,
+        confirmation: String::new(),
     };
+    let action = format!("updating backup target {name}");
     let response =
-        args.wait.per_request().call(&format!("updating backup target {name}"), async |channel| {
+        args.wait.per_request().call_confirmed(&action, args.yes, async |channel, confirmation| {
+            let request = UpdateBackupTargetRequest { confirmation, ..request.clone() };
             BackupServiceClient::new(channel).update_backup_target(request).await
         })?;
     let target = response.into_inner().target.unwrap_or_default();
@@ -286,6 +318,10 @@ fn render(all: &ListBackupTargetsResponse) -> String {
     let mut text = render_table(&rows);
     for target in all.targets.iter().filter(|target| !target.projects.is_empty()) {
         text += &format!("{}: only for projects {}\n", target.display_name, target.projects.join(", "));
+    }
+    for target in all.targets.iter().filter(|target| !target.foreign_readers.is_empty()) {
+        let readers = target.foreign_readers.join(", ");
+        text += &format!("{}: foreign backups are shared with projects {readers}\n", target.display_name);
     }
     text
 }

@@ -162,16 +162,17 @@ impl Action for Add {
                 encryption_key: encryption_key(values)?,
                 session_token: String::new(),
             }),
-            replace: false,
+            ..SetBackupTargetRequest::default()
         };
         let added =
             cx.call(|channel| async { BackupServiceClient::new(channel).set_backup_target(request).await });
-        added.await.map_err(|status| Problem::of_creation(status, &format!("Target {name}")))?;
+        let added = added.await.map_err(|status| Problem::of_creation(status, &format!("Target {name}")))?;
+        let warnings = String::from_iter(added.node_errors.iter().map(|error| format!(" But {error}.")));
         let note = if is_encrypted(values) {
             "Keep its key outside the cluster."
         } else {
             "Its backups are not encrypted."
         };
-        Ok(Done::new("/backups".to_owned(), format!("Target {name} was added. {note}")))
+        Ok(Done::new("/backups".to_owned(), format!("Target {name} was added. {note}{warnings}")))
     }
 }

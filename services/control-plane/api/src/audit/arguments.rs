@@ -39,6 +39,7 @@ const TREATMENTS: &[(Treatment, &[&str])] = &[
             "failure_domain",
             "fallback_addresses",
             "filesystem",
+            "foreign_readers",
             "from_address",
             "group_by",
             "host",

@@ -37,6 +37,7 @@ use uuid::Uuid;
 
 use super::Api;
 use super::call_slots::{CallSlots, SLOTS};
+use crate::features::backups::target_checks;
 use crate::features::notifications::delivery;
 use crate::features::snapshots::layers::transfer_remotely;
 use crate::scoping::project_slots::ProjectSlots;
@@ -91,6 +92,7 @@ impl TransferThread {
                 tokio::select! {
                     () = admitted.for_each_concurrent(None, |call| call) => {}
                     () = workflows::backups::run_backup_jobs(&client, client.api.agent.local().node) => {}
+                    () = target_checks::run(&client, &client.api) => {}
                     () = delivery::run(&client, &client.api, &client.supervisor) => {}
                     _ = ended => {}
                 }

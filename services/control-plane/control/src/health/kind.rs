@@ -174,7 +174,8 @@ kinds! {
     /// A project has at least 90% of the volumes, snapshots, hosts, CSI node registrations or other objects that it may
     /// have, or of its share of a node's metadata.
     ProjectLimitNear: Warning,
-    /// A backup cannot be started or uploaded, or has failed. Or deleted ones cannot be removed.
+    /// A backup cannot be started or uploaded, or has failed. Or deleted ones cannot be removed, or a storage node
+    /// cannot read a target.
     BackupFailing: Warning,
     /// An object that a backup needs is missing or altered. Clears when all such backups are deleted or verify again.
     BackupDamaged: Warning,

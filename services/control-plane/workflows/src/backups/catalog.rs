@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use ashlar_backup::{BackupError, BackupName, Bucket, Manifest, Repository, SeriesName};
+use ashlar_backup::{BackupError, BackupName, Manifest, Repository, SeriesName};
 use ashlar_control::backups::{
     BackupTarget, BucketAddressing, JobFailure, RestoreGoal, Series, SeriesJob, SeriesKey, Unrestored,
     VERIFY_INTERVAL_DEFAULT_S, VolumeBackup,
@@ -15,13 +15,13 @@ use ashlar_control::state::State;
 use ashlar_control::volumes::{Contents, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, BackupState, ListBackupsRequest, ListBackupsResponse, PopulationType};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use tonic::Status;
 use uuid::Uuid;
 
 use super::damage::{own_series, read_own_manifest};
 use super::projects::{
-    is_of_predecessor, is_relative, lookup_project, project_of, stored_name, stored_selector,
+    is_relative, lookup_project, project_of, stored_name, stored_selector, visible_foreign,
 };
 use super::targets::{open_target, select};
 use super::{SeriesRef, job_failure, series_name, target_status};
@@ -60,6 +60,7 @@ pub(super) fn target_to_proto(name: &str, target: &BackupTarget) -> v1::BackupTa
         verify_interval_seconds: Some(target.verify_interval_s.unwrap_or(VERIFY_INTERVAL_DEFAULT_S)),
         read_only: target.is_read_only,
         projects: target.projects.iter().cloned().collect(),
+        foreign_readers: target.foreign_readers.iter().cloned().collect(),
         key_id: target.key_id.clone().unwrap_or_default(),
         secrets_lost: target.secrets.is_none() && target.wrapped_secrets.is_none(),
     }
@@ -273,6 +274,11 @@ fn not_found(state: &State, scope: &Scope, selector: &str) -> Status {
     let mut elsewhere = names.filter(|name| name.project != implied && scope.contains(name.project));
     let hint = match elsewhere.find(|name| name.name == volume) {
         Some(QualifiedName { project, .. }) => format!("for project {project}, use {project}/{selector}"),
+        None if scope.limit().is_some() => {
+            "`ashlar backup list` shows each as VOLUME@NAME, but those of another \
+            cluster only after a cluster administrator has run `ashlar backup target set --share-foreign`"
+                .to_owned()
+        }
         None => "`ashlar backup list` shows each as VOLUME@NAME".to_owned(),
     };
     Reason::NoSuchResource.status(format!("backup {selector} not found; {hint}"))
@@ -371,27 +377,6 @@ impl Filter<'_> {
     }
 }
 
-/// Leaves out the foreign backups for which [`is_of_predecessor`] holds.
-async fn without_predecessor<B: Bucket>(
-    state: &State,
-    scope: &Scope,
-    repository: &Repository<B>,
-    names: Vec<BackupName>,
-) -> Result<Vec<BackupName>, BackupError> {
-    if scope.predecessor(state).is_none() {
-        return Ok(names);
-    }
-    let reads = stream::iter(names).map(|name| async move {
-        let manifest = match repository.manifest(&name).await {
-            Err(error) if !error.is_damage() => return Err(error),
-            result => result.ok(),
-        };
-        Ok((!is_of_predecessor(state, scope, manifest.as_ref())).then_some(name))
-    });
-    let kept: Vec<Option<BackupName>> = reads.buffered(READS_MAX).try_collect().await?;
-    Ok(kept.into_iter().flatten().collect())
-}
-
 /// Looks up a complete backup in the targets. A volume name selects its newest one.
 pub(super) async fn locate_backup(
     client: &impl DataClient,
@@ -417,7 +402,7 @@ pub(super) async fn locate_backup(
             |series: &SeriesName| !own_ids.contains(&series.id) && scope.contains(project_of(series));
         let foreign = repository.find(&foreign_selector, |series| Some(series).filter(is_wanted)).await;
         let foreign = foreign.map_err(target_status(target))?;
-        let foreign = without_predecessor(state, scope, &repository, foreign).await;
+        let foreign = visible_foreign(state, scope, target, &repository, foreign).await;
         let foreign = foreign.map_err(target_status(target))?;
         let candidates = newest_own(state, scope, target, &own_selector, |backup| {
             backup.is_stored() && backup.name.is_candidate(&own_selector)
@@ -549,7 +534,7 @@ async fn list_target(
                 let wanted = async {
                     let mut names = repository.backups(&series).await?;
                     names.retain(|name| filter.has_backup(name));
-                    without_predecessor(state, filter.scope, repository, names).await
+                    visible_foreign(state, filter.scope, target, repository, names).await
                 };
                 let wanted = match wanted.await {
                     Ok(names) => names,

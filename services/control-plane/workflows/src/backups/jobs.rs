@@ -1,7 +1,7 @@
 //! Runs the backup and restore jobs of one node.
 //!
 //! The cluster state alone tells which jobs are due, and a node starts and cancels them as that changes. Two nodes may
-//! run the same job for a while; the state machine then fences one of them. Without a due job, no target is contacted.
+//! run the same job for a while; the state machine then fences one of them.
 
 use std::cell::Cell;
 use std::cmp::Reverse;

@@ -65,7 +65,7 @@ pub use self::promotion::promote_standby;
 pub use self::recovery::{apply_recovery, plan_recovery};
 pub use self::requests::{create_backup, delete_backup, delete_series, restore_backup};
 pub(crate) use self::targets::select_writable;
-pub use self::targets::{list_targets, parse_ca_certificates, set_target, update_target};
+pub use self::targets::{check_target, list_targets, parse_ca_certificates, set_target, update_target};
 pub use self::verification::verify_backup;
 
 /// The sizes and times that shape backups. Tests use small ones.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_backup::{Manifest, SeriesName};
+use ashlar_backup::{BackupError, BackupName, Bucket, Manifest, Repository, SeriesName};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::projects::{self, DEFAULT_PROJECT, QualifiedName};
 use ashlar_control::state::State;
@@ -35,14 +35,46 @@ pub(super) fn check_owner(scope: &Scope, owner: &str) -> Result<(), Status> {
     scope.check_unlimited("restore a backup whose volume has moved to another project")
 }
 
-/// Returns whether a foreign backup may be that of a deleted project, whose name the caller's project has taken.
-/// `manifest` is `None` if it cannot be read.
-pub(super) fn is_of_predecessor(state: &State, scope: &Scope, manifest: Option<&Manifest>) -> bool {
-    let Some(deleted) = scope.predecessor(state) else { return false };
-    manifest.is_none_or(|manifest| {
-        // A volume that has been moved into the project brings its backups along.
-        manifest.created_ms <= deleted.deleted_ms && !scope.has_volume(state, VolumeId(manifest.volume))
-    })
+/// Keeps the foreign backups in `target` that the caller may see. Their series are named after its project, but that of
+/// another cluster, or a deleted one, can have the same name. The backups of a series must be adjacent.
+pub(super) async fn visible_foreign<B: Bucket>(
+    state: &State,
+    scope: &Scope,
+    target: &str,
+    repository: &Repository<B>,
+    names: Vec<BackupName>,
+) -> Result<Vec<BackupName>, BackupError> {
+    let Some(project) = scope.limit() else { return Ok(names) };
+    let is_reader =
+        state.backups.targets.get(target).is_some_and(|found| found.foreign_readers.contains(project));
+    let predecessor = scope.predecessor(state);
+    if is_reader && predecessor.is_none() {
+        return Ok(names);
+    }
+    let mut visible = Vec::new();
+    for series in names.chunk_by(|first, second| first.series == second.series) {
+        let Some(oldest) = oldest_intact(repository, series).await? else { continue };
+        // A volume brings its backups along, when it is recovered or moved into the project.
+        let is_of_own_volume = scope.has_volume(state, VolumeId(oldest.volume));
+        let is_of_predecessor = predecessor.is_some_and(|deleted| oldest.created_ms <= deleted.deleted_ms);
+        if is_of_own_volume || (is_reader && !is_of_predecessor) {
+            visible.extend_from_slice(series);
+        }
+    }
+    Ok(visible)
+}
+
+async fn oldest_intact<B: Bucket>(
+    repository: &Repository<B>,
+    names: &[BackupName],
+) -> Result<Option<Manifest>, BackupError> {
+    for name in names {
+        match repository.manifest(name).await {
+            Err(error) if error.is_damage() => {}
+            result => return result.map(Some),
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the project of names that have none, as [`Scope::lookup_project`] does. Since backups outlive their volumes,

@@ -14,6 +14,7 @@ use ashlar_agent::{DataRequest, TRANSFER_SPAN_MAX};
 use ashlar_backup::{
     BackupError, BackupName, Bucket, Damage, Destination, LostRanges, Manifest, Pass, Repository, SeriesName,
 };
+use ashlar_control::FeatureLevel;
 use ashlar_control::backups::{self, BackupCommand, Restore, RestoreGoal};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;
@@ -26,13 +27,14 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 
 use super::damage::{own_series, record_damage};
-use super::projects::project_of;
+use super::projects::{project_of, visible_foreign};
 use super::recovery::continuation::keep_recovered_base;
 use super::requests::take_backup_snapshot;
 use super::targets::open_target;
 use super::{change_backups, check_not_deleted, job_failure, recorded_link, stored_link, target_status};
 use crate::client::DataClient;
 use crate::execution::execute;
+use crate::scope::Scope;
 use crate::transfer::{REQUESTS_MAX, blocks, offsets, populate, split_requests};
 
 /// Number of lost ranges after which a restore that skips damage commits its progress.
@@ -104,15 +106,25 @@ async fn check_same_project<B: Bucket>(
     let is_shared = match state.backups.find_in(target, job.restore.series) {
         Some((_, series)) => series.project() == project,
         None => {
-            let found = repository.find(&backup.uid(), Some).await;
-            found.map_err(target_status(target))?.iter().any(|found| project_of(&found.series) == project)
+            let scope = Scope::Limited(project.to_owned());
+            let found = repository.find(&backup.uid(), Some).await.map_err(target_status(target))?;
+            let mut own =
+                Vec::from_iter(found.into_iter().filter(|found| project_of(&found.series) == project));
+            // Until the upgrade is finalized, foreign backups cannot be shared.
+            if state.feature_level >= FeatureLevel::V0_7 {
+                let visible = visible_foreign(state, &scope, target, repository, own).await;
+                own = visible.map_err(target_status(target))?;
+            }
+            !own.is_empty()
         }
     };
     if is_shared && state.backups.targets.get(target).is_some_and(|target| target.is_open_to(project)) {
         return Ok(());
     }
-    Err(Reason::NotAllowed
-        .status(format!("project {project} can no longer read the backups that the standby follows")))
+    Err(Reason::NotAllowed.status(format!(
+        "project {project} can no longer read the backups that the standby follows; ask a cluster administrator to \
+         check --projects and --share-foreign of target {target}, or promote the standby"
+    )))
 }
 
 pub(super) async fn begin_restore(

@@ -80,6 +80,7 @@ pub fn list_targets(state: &State, scope: &Scope) -> Vec<v1::BackupTarget> {
     for (name, target) in select(state, scope, "-").unwrap_or_default() {
         let mut target = target_to_proto(name, target);
         target.projects.retain(|project| scope.contains(project));
+        target.foreign_readers.retain(|project| scope.contains(project));
         all.push(target);
     }
     all
@@ -175,7 +176,15 @@ fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarge
     let bandwidth_limit = parse_limit(target.bandwidth_limit_bytes_per_second)?;
     let verify_interval_s = target.verify_interval_seconds;
     let v1::BackupTarget {
-        display_name, url, endpoint, region, ca_certificates, read_only, projects, ..
+        display_name,
+        url,
+        endpoint,
+        region,
+        ca_certificates,
+        read_only,
+        projects,
+        foreign_readers,
+        ..
     } = target;
     Name::parse(&display_name).map_err(|error| invalid(format!("display_name: {error}")))?;
     check_size(&[&url, &endpoint, &region, &ca_certificates])?;
@@ -196,6 +205,7 @@ fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarge
         ca_certificates: parse_ca_certificates(ca_certificates)?,
         is_read_only: read_only,
         projects: parse_projects(projects)?,
+        foreign_readers: parse_projects(foreign_readers)?,
         verify_interval_s,
         key_id: parsed.map(|key| key.id().to_owned()),
         secrets: Some(secrets),
@@ -282,6 +292,14 @@ pub(super) async fn open_target<C: DataClient>(
     Ok(repository)
 }
 
+/// Checks that this node can read a target.
+///
+/// # Errors
+/// Says why it cannot, starting with the name of the target.
+pub async fn check_target(client: &impl DataClient, state: &State, name: &str) -> Result<(), Status> {
+    open_target(client, state, name).await.map(drop)
+}
+
 /// Adds a target or replaces its settings.
 ///
 /// # Errors
@@ -336,6 +354,7 @@ pub async fn update_target(
     } else if request.credentials.is_none()
         && request.verify_interval_seconds.is_none()
         && request.projects.is_none()
+        && request.foreign_readers.is_none()
     {
         return Err(Reason::InvalidField
             .status("specify a bandwidth limit, a verification interval, projects or credentials"));
@@ -346,6 +365,11 @@ pub async fn update_target(
         check_added_projects(&state, &target.projects, &projects)?;
         target.projects = projects;
     }
+    if let Some(list) = &request.foreign_readers {
+        let readers = parse_projects(list.projects.clone())?;
+        check_added_projects(&state, &target.foreign_readers, &readers)?;
+        target.foreign_readers = readers;
+    }
     match request.credentials {
         None => {
             change_backups(
@@ -355,6 +379,10 @@ pub async fn update_target(
                     bandwidth_limit: request.bandwidth_limit_bytes_per_second,
                     verify_interval_s: request.verify_interval_seconds,
                     projects: request.projects.is_some().then(|| target.projects.clone()),
+                    foreign_readers: request
+                        .foreign_readers
+                        .is_some()
+                        .then(|| target.foreign_readers.clone()),
                 },
             )
             .await?;

@@ -5,3 +5,4 @@
 
 mod recovery;
 mod service;
+pub(crate) mod target_checks;

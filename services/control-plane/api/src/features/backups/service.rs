@@ -10,6 +10,7 @@ use ashlar_workflows::backups::list_targets;
 use ashlar_workflows::lookup::{resolve_in, resource_id};
 use tonic::{Request, Response, Status};
 
+use super::target_checks;
 use crate::authorization::login;
 use crate::context::Api;
 use crate::features::volumes::requests::describe_volume;
@@ -35,9 +36,13 @@ impl BackupService for Api {
         request: Request<v1::SetBackupTargetRequest>,
     ) -> Reply<v1::SetBackupTargetResponse> {
         let request = request.into_inner();
-        let target =
-            self.run_transfer(async |client| workflows::backups::set_target(client, request).await).await?;
-        Ok(Response::new(v1::SetBackupTargetResponse { target: Some(target) }))
+        let before = self.plane.read(State::clone).await?;
+        let target = self
+            .with_confirmation(request.confirmation.clone())
+            .run_transfer(async |client| workflows::backups::set_target(client, request).await)
+            .await?;
+        let node_errors = target_checks::wait_for_other_nodes(self, &before, &target.display_name).await;
+        Ok(Response::new(v1::SetBackupTargetResponse { target: Some(target), node_errors }))
     }
 
     async fn update_backup_target(
@@ -46,6 +51,7 @@ impl BackupService for Api {
     ) -> Reply<v1::UpdateBackupTargetResponse> {
         let request = request.into_inner();
         let target = self
+            .with_confirmation(request.confirmation.clone())
             .run_transfer(async |client| workflows::backups::update_target(client, request).await)
             .await?;
         Ok(Response::new(v1::UpdateBackupTargetResponse { target: Some(target) }))

@@ -9,6 +9,7 @@ use super::{
     BackupTarget, DamagedPart, JobFailure, Restore, RunLink, SeriesJob, SeriesKey, Upload, Verification,
     VolumeBackup,
 };
+use crate::FeatureLevel;
 use crate::ids::{PoolId, SeriesId, SnapshotId, VolumeId};
 use crate::revision::GarbageRevision;
 use crate::snapshots::SnapshotRef;
@@ -32,6 +33,8 @@ pub enum BackupCommand {
         verify_interval_s: Option<u32>,
         /// The projects that may use it. Empty for all.
         projects: Option<BTreeSet<String>>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        foreign_readers: Option<BTreeSet<String>>,
     },
     /// Removes a target, and deletes nothing in it.
     RemoveTarget {
@@ -109,6 +112,17 @@ pub enum BackupCommand {
 }
 
 impl BackupCommand {
+    /// See [`Command::feature_level`](crate::Command::feature_level).
+    pub(crate) fn feature_level(&self) -> FeatureLevel {
+        match self {
+            Self::SetTarget { target, .. } if !target.foreign_readers.is_empty() => FeatureLevel::V0_7,
+            Self::UpdateTarget { foreign_readers: Some(_), .. } | Self::RecordSeriesDeletion { .. } => {
+                FeatureLevel::V0_7
+            }
+            _ => FeatureLevel::OLDEST,
+        }
+    }
+
     /// See [`Command::is_idempotent`](crate::Command::is_idempotent).
     pub(crate) fn is_idempotent(&self) -> bool {
         match self {

@@ -91,6 +91,12 @@ fn delete(state: &mut State, name: &str) -> Result<(), Rejection> {
             series.failed = None;
         }
     }
+    let sharing = state.backups.targets.iter().filter(|(_, target)| target.foreign_readers.contains(name));
+    for key in Vec::from_iter(sharing.map(|(key, _)| key.clone())) {
+        if let Some(target) = state.backups.targets.get_mut(&key) {
+            target.foreign_readers.remove(name);
+        }
+    }
     remember_deletion(state, name);
     Ok(())
 }

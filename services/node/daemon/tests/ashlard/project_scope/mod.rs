@@ -385,12 +385,32 @@ fn new_project_inherits_neither_the_events_nor_the_backups_of_its_namesake() {
     // The cluster forgets the backups of a target that is removed, so they do not keep the project.
     let url = fixture.run("BackupService/ListBackupTargets", json!({}))["targets"][0]["url"].clone();
     fixture.run("BackupService/DeleteBackupTarget", json!({ "name": "backupTargets/t", "force": true }));
+    let set_target = |readers: &[&str]| {
+        let target = json!({ "display_name": "t", "url": url, "foreign_readers": readers });
+        fixture.run("BackupService/SetBackupTarget", json!({ "target": target, "replace": true }));
+    };
+    let former = fixture.limited("red", Role::Admin, "");
+    let sees_foreign = || fixture.call(&former, "BackupService/GetBackup", name.clone()).is_ok();
+    set_target(&[]);
+    assert!(sees_foreign(), "the project has the volume");
     fixture.run("VolumeService/DeleteVolume", json!({ "name": "volumes/red/secret", "purge": true }));
+    eventually("the backup could be that of any cluster", sees_foreign, |is_seen| !is_seen);
+    set_target(&["red"]);
+    assert!(sees_foreign(), "it was handed over");
+    let credentials = fixture.run("CredentialService/ListCredentials", json!({}));
+    for credential in
+        credentials["credentials"].as_array().into_iter().flatten().filter(|it| it["project"] == "red")
+    {
+        fixture.run("CredentialService/DeleteCredential", json!({ "name": credential["name"] }));
+    }
     let project = json!({ "name": "projects/red" });
     let delete = || fixture.call(&fixture.administrator, "ProjectService/DeleteProject", project.clone());
     eventually("the project is empty", delete, Result::is_ok);
     fixture.run("ProjectService/CreateProject", json!({ "display_name": "red" }));
-    fixture.run("BackupService/SetBackupTarget", json!({ "target": { "display_name": "t", "url": url } }));
+    assert!(
+        fixture.run("BackupService/ListBackupTargets", json!({}))["targets"][0]["foreignReaders"].is_null()
+    );
+    set_target(&["red"]);
 
     let tenant = fixture.limited("red", Role::Admin, "");
     fixture.call(&tenant, "VolumeService/CreateVolume", volume("fresh")).expect("create volume");

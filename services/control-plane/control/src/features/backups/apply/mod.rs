@@ -18,7 +18,13 @@ use crate::state::{EventKind, Rejection, State};
 pub(crate) fn apply(state: &mut State, change: &BackupCommand) -> Result<(), Rejection> {
     match change {
         BackupCommand::SetTarget { name, target } => set_target(state, name, target),
-        BackupCommand::UpdateTarget { name, bandwidth_limit, verify_interval_s, projects } => {
+        BackupCommand::UpdateTarget {
+            name,
+            bandwidth_limit,
+            verify_interval_s,
+            projects,
+            foreign_readers,
+        } => {
             let mut target = find_target(state, name)?.clone();
             if let Some(limit) = bandwidth_limit {
                 target.bandwidth_limit = NonZeroU64::new(*limit);
@@ -26,6 +32,9 @@ pub(crate) fn apply(state: &mut State, change: &BackupCommand) -> Result<(), Rej
             target.verify_interval_s = verify_interval_s.or(target.verify_interval_s);
             if let Some(projects) = projects {
                 target.projects.clone_from(projects);
+            }
+            if let Some(readers) = foreign_readers {
+                target.foreign_readers.clone_from(readers);
             }
             state.backups.targets.insert(name.clone(), target);
             Ok(())

@@ -3,6 +3,8 @@
 mod damage;
 mod stopped;
 
+use std::collections::BTreeSet;
+
 use super::{BackupTarget, Restore, Series, SeriesJob, SeriesKey};
 use crate::ClusterView;
 use crate::health::{Condition, Kind, Object};
@@ -85,6 +87,22 @@ fn check_sandboxes(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     }
 }
 
+/// Any storage node can become the primary of a volume, and then runs its backups.
+fn check_access(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    for node in BTreeSet::from_iter(view.state.pools.values().map(|pool| pool.node)) {
+        let checks = view.report(node).into_iter().flat_map(|report| &report.summary.backup_targets);
+        let current = checks.filter(|(name, _)| view.state.backups.targets.contains_key(*name));
+        let errors = Vec::from_iter(current.filter_map(|(_, check)| check.error.as_deref()));
+        if !errors.is_empty() {
+            found.push(Kind::BackupFailing.on(
+                Object::Node(node),
+                format!("node {} cannot read {}", view.state.node_name(node), errors.join("; ")),
+                "mount the directory on that node, or let it reach the bucket; it checks again within a minute",
+            ));
+        }
+    }
+}
+
 pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     damage::check(view, found);
     stopped::check(view, found);
@@ -96,6 +114,7 @@ pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         return;
     }
     check_sandboxes(view, found);
+    check_access(view, found);
     for (id, volume) in &view.state.volumes {
         if let Some(restore) = volume.contents.restore() {
             found.extend(check_restore(view.now_ms, Object::Volume(*id), restore));

@@ -56,6 +56,9 @@ pub struct BackupTarget {
     /// The projects that may use it. Empty for all.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub projects: BTreeSet<String>,
+    /// The projects that may read the foreign backups that are stored under their names (BACKUP B21).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub foreign_readers: BTreeSet<String>,
     /// The seconds between two verifications of each object, or 0 for none. `None` selects the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify_interval_s: Option<u32>,

@@ -26,6 +26,7 @@ fn change(model: &mut Model, change: BackupCommand) -> Result<(), Rejection> {
 fn cluster_with_target() -> (Model, VolumeId) {
     let (mut model, volume) = cluster(100, 10);
     let target = BackupTarget {
+        foreign_readers: Default::default(),
         url: "/backups".to_owned(),
         endpoint: None,
         region: None,

@@ -195,6 +195,29 @@ fn runs_that_new_times_add_count_as_deletions() {
 }
 
 #[test]
+fn policy_that_loses_its_target_is_named() {
+    let (mut model, [volume]) = cluster();
+    model.apply(set_own_policy(volume, minutely_policy("p", Some(TARGET)))).expect("set policy");
+    let preview = |before: &State, after: &State| {
+        Vec::from_iter(consequences::between(before, after).iter().map(Consequence::to_string)).join("\n")
+    };
+    for (project, is_named) in [("default", false), ("shop", true)] {
+        let mut after = model.state.clone();
+        after.backups.targets.get_mut(&TARGET.to_owned()).expect("target exists").projects =
+            [project.to_owned()].into();
+        assert_eq!(preview(&model.state, &after).contains("will no longer back up"), is_named);
+    }
+
+    crate::trash::add(&mut model.state, volume).expect("delete volume");
+    let mut after = model.state.clone();
+    after.volumes.get_mut(&volume).expect("volume exists").presence = Default::default();
+    assert!(
+        preview(&model.state, &after).contains("will no longer back up"),
+        "an undelete without the target"
+    );
+}
+
+#[test]
 fn changes_delete_only_what_their_previews_name() {
     let deleted_count: usize = (0..SEEDS).map(run_seed).sum();
     assert!(deleted_count > SEEDS as usize, "only {deleted_count} were deleted");

@@ -613,6 +613,7 @@ fn policy_reports_a_target_that_is_for_other_projects() {
     model.create_project("shop");
     model.rename(inside, "shop/db");
     let update = BackupCommand::UpdateTarget {
+        foreign_readers: None,
         name: TARGET.to_owned(),
         bandwidth_limit: None,
         verify_interval_s: None,
