@@ -161,7 +161,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("ashlar-attach", &["ashlar-nvme", "ashlar-proto"]),
     ("ashlar-proxmox", &["ashlar-attach", "ashlar-client", "ashlar-proto"]),
-    ("ashlar-csi", &["ashlar-attach", "ashlar-client", "ashlar-proto", "ashlar-telemetry"]),
+    (
+        "ashlar-csi",
+        &["ashlar-attach", "ashlar-client", "ashlar-proto", "ashlar-telemetry", "ashlar-text-file"],
+    ),
     // The CLI inspects offline devices through the store, and decodes their backups of the node state.
     (
         "ashlar-cli",

@@ -1,8 +1,9 @@
 //! What a pod learns about the attachment of a neighbor gives it no access (CONTROL C71).
 
 use ashlar_proto::credential::connect;
-use ashlar_proto::v1::BindHostRequest;
+use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use ashlar_proto::v1::{BindHostRequest, GetHostKeysRequest, RecordFormatRequest};
 use ashlar_tests::cluster::Cluster;
 use ashlar_tests::command::{ashlar, wait_until};
 use ashlar_tests::guest::{Guest, Kernel};
@@ -69,6 +70,63 @@ fn attachment_connects_only_from_its_addresses() {
     // A request on the socket has no address.
     assert_eq!(bind(&api(&cluster), &host), Ok(()));
     wait_until("the former address is refused", || access() == [false; 2]);
+}
+
+#[test]
+fn worker_cannot_take_over_the_attachment_of_another() {
+    let cluster = Cluster::start(1);
+    let plugin = Plugin::start(&api(&cluster));
+    plugin.register(&[NAME]);
+    let claim = claim(&plugin);
+    let host = attach(&plugin, &claim)["hostNqn"].clone();
+    let name = format!("volumes/{}", claim.volume);
+    let credential = cluster.nodes[0].directory().join("node.json");
+    let path = credential.to_str().expect("valid UTF-8");
+    cluster.run(&["credential", "create", "node", path, "--role", "csi-node", "--project", "default"]);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime");
+    let channel = runtime.block_on(connect(&credential, REQUEST_TIMEOUT)).expect("connect");
+    let bind = |key: &str, any_address| {
+        let request = BindHostRequest {
+            name: name.clone(),
+            host_nqn: host.clone(),
+            any_address,
+            generate_keys: true,
+            worker_key: key.to_owned(),
+            ..BindHostRequest::default()
+        };
+        settle(|| {
+            runtime.block_on(VolumeServiceClient::new(channel.clone()).bind_host(request.clone())).map(drop)
+        })
+    };
+    let get_keys = |key: &str| {
+        let request = GetHostKeysRequest { host_nqn: host.clone(), worker_key: key.to_owned() };
+        settle(|| {
+            runtime.block_on(HostServiceClient::new(channel.clone()).get_host_keys(request.clone())).map(drop)
+        })
+    };
+    let record_format = |key: &str| {
+        let request = RecordFormatRequest {
+            name: name.clone(),
+            host_nqn: host.clone(),
+            filesystem: "ext4".to_owned(),
+            done: false,
+            worker_key: key.to_owned(),
+        };
+        settle(|| {
+            runtime
+                .block_on(VolumeServiceClient::new(channel.clone()).record_format(request.clone()))
+                .map(drop)
+        })
+    };
+
+    assert_eq!(bind("first", false), Ok(()));
+    assert_eq!(bind("", false), Err(Code::PermissionDenied));
+    // The worker is reinstalled. Afterward, no address identifies it.
+    assert_eq!(bind("second", true), Ok(()));
+    for key in ["", "first"] {
+        assert_eq!([bind(key, false), get_keys(key), record_format(key)], [Err(Code::PermissionDenied); 3]);
+    }
+    assert_eq!([bind("second", false), get_keys("second"), record_format("second")], [Ok(()); 3]);
 }
 
 /// Returns whether the worker has authenticated.

@@ -138,7 +138,7 @@ pub async fn all_snapshots(
 
 /// Fetches a host's current keys.
 pub async fn fetch_keys(channel: Channel, nqn: &str) -> Result<HostKeys, Status> {
-    let request = GetHostKeysRequest { host_nqn: nqn.to_owned() };
+    let request = GetHostKeysRequest { worker_key: String::new(), host_nqn: nqn.to_owned() };
     Ok(HostServiceClient::new(channel).get_host_keys(request).await?.into_inner().keys.unwrap_or_default())
 }
 

@@ -1,5 +1,6 @@
 //! The plugin's client for the cluster management API.
 
+use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -33,8 +34,17 @@ use crate::snapshot_id::SnapshotId;
 const PROBE_HOST_NQN: &str = "nqn.2026-01.io.ashlar:nobody";
 
 /// The management API, with the errors that CSI expects.
-#[derive(Debug)]
-pub(crate) struct Cluster(ReconnectingClient);
+pub(crate) struct Cluster {
+    client: ReconnectingClient,
+    /// Empty in the controller plugin.
+    worker_key: String,
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cluster").field("client", &self.client).finish_non_exhaustive()
+    }
+}
 
 /// Converts an API error to a CSI error, keeping the message and dropping the details that the plugin does not need.
 fn to_csi_status(status: &Status) -> Status {
@@ -68,15 +78,15 @@ pub(crate) fn optional<T>(result: Result<T, Status>) -> Result<Option<T>, Status
 
 impl Cluster {
     /// Creates a client without connecting.
-    pub(crate) fn new(api: PathBuf) -> Self {
-        Self(ReconnectingClient::new(api))
+    pub(crate) fn new(api: PathBuf, worker_key: String) -> Self {
+        Self { client: ReconnectingClient::new(api), worker_key }
     }
 
     async fn call<T>(
         &self,
         rpc: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Status> {
-        self.0.call(rpc).await.map_err(|status| to_csi_status(&status))
+        self.client.call(rpc).await.map_err(|status| to_csi_status(&status))
     }
 
     async fn volumes<T>(
@@ -267,11 +277,12 @@ impl node::Cluster for Arc<Cluster> {
     }
 
     async fn bind(&self, request: BindHostRequest) -> Result<(), Status> {
+        let request = BindHostRequest { worker_key: self.worker_key.clone(), ..request };
         self.volumes(async |mut client| client.bind_host(request).await).await.map(drop)
     }
 
     async fn host_keys(&self, host: &str) -> Result<HostKeys, Status> {
-        let request = GetHostKeysRequest { host_nqn: host.to_owned() };
+        let request = GetHostKeysRequest { host_nqn: host.to_owned(), worker_key: self.worker_key.clone() };
         let response =
             self.call(async |channel| HostServiceClient::new(channel).get_host_keys(request).await);
         Ok(response.await?.keys.unwrap_or_default())
@@ -293,7 +304,8 @@ impl node::Cluster for Arc<Cluster> {
         let host_nqn = host.to_owned();
         let filesystem = filesystem.to_owned();
         let done = progress == FormatProgress::Finished;
-        let request = RecordFormatRequest { name, host_nqn, filesystem, done };
+        let request =
+            RecordFormatRequest { name, host_nqn, filesystem, done, worker_key: self.worker_key.clone() };
         self.volumes(async |mut client| client.record_format(request).await).await.map(drop)
     }
 }

@@ -14,7 +14,7 @@ use tokio_stream::wrappers::UnixListenerStream;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Extracts the socket path from `unix:///PATH`, `unix:/PATH` or a bare path.
-fn path(endpoint: &str) -> io::Result<&Path> {
+pub(crate) fn path(endpoint: &str) -> io::Result<&Path> {
     let path = endpoint.strip_prefix("unix:").unwrap_or(endpoint);
     let path = path.strip_prefix("//").unwrap_or(path);
     if path.is_empty() || path.contains("://") {

@@ -20,6 +20,7 @@ mod node;
 mod parameters;
 mod snapshot_id;
 mod topology;
+mod worker_key;
 
 use std::io;
 use std::path::PathBuf;
@@ -91,7 +92,11 @@ async fn shutdown_signal() {
 }
 
 async fn serve(arguments: Arguments) -> io::Result<()> {
-    let cluster = Arc::new(Cluster::new(arguments.api));
+    let worker_key = match arguments.node {
+        Some(_) => worker_key::load_or_create(listener::path(&arguments.endpoint)?)?,
+        None => String::new(),
+    };
+    let cluster = Arc::new(Cluster::new(arguments.api, worker_key));
     let services = match arguments.node {
         None => {
             let plugin = Plugin::new(Arc::clone(&cluster), arguments.preferred_topology);

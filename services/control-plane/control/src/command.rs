@@ -99,7 +99,7 @@ impl Command {
             Self::Credential(command) => command.feature_level(),
             Self::Backup(command) => command.feature_level(),
             Self::Cluster(ClusterCommand::AddToken { creator: Some(_), .. })
-            | Self::Host(HostCommand::PinHolder(_))
+            | Self::Host(HostCommand::PinHolder(_) | HostCommand::Bind { claim: Some(_), .. })
             | Self::Integrity(IntegrityCommand::ReportRestoredNode { .. })
             | Self::Node(NodeCommand::SetMetadataCapacity { .. })
             | Self::Recovery(RecoveryCommand::ReportLedger { .. })

@@ -493,6 +493,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             host_nqn: record.nqn.clone(),
             filesystem: filesystem.to_owned(),
             done: progress == FormatProgress::Finished,
+            ..RecordFormatRequest::default()
         };
         self.cluster.record_format(&record.api, request).await
     }

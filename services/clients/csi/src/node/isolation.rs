@@ -140,8 +140,10 @@ impl<M: Host, C: Cluster> Node<M, C> {
             request.keys =
                 controllers.iter().find_map(|controller| self.host.controller_keys(&controller.name));
         }
-        let mut is_outdated =
-            request.any_address != binding.any_address || request.generate_keys || request.keys.is_some();
+        let mut is_outdated = binding.claimable
+            || request.any_address != binding.any_address
+            || request.generate_keys
+            || request.keys.is_some();
         if !request.any_address {
             let bound: BTreeSet<IpAddr> =
                 binding.addresses.iter().filter_map(|text| text.parse().ok()).collect();

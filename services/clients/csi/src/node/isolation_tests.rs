@@ -83,6 +83,15 @@ async fn connected_attachment_is_bound_again_but_gets_no_keys() {
 }
 
 #[tokio::test]
+async fn attachment_from_before_the_upgrade_is_claimed() {
+    let fake = FakeHost::new(ID);
+    stage(&fake, &[]).await.expect("stage volume");
+    fake.state().volume.host_bindings[0].claimable = true;
+    node(&fake).reconcile_all().await.expect("reconcile");
+    assert!(!fake.state().volume.host_bindings[0].claimable);
+}
+
+#[tokio::test]
 async fn lost_keys_are_taken_from_the_kernel() {
     let fake = FakeHost::new(ID);
     stage(&fake, &[]).await.expect("stage volume");

@@ -44,7 +44,8 @@ impl Cluster for FakeHost {
                 volume.keyed_host_nqns = vec![host_nqn.clone()];
             }
             let keys_lost = !has_keys && volume.host_bindings.iter().any(|binding| binding.keys_lost);
-            volume.host_bindings = vec![HostBinding { host_nqn, addresses, any_address, keys_lost }];
+            volume.host_bindings =
+                vec![HostBinding { host_nqn, addresses, any_address, keys_lost, claimable: false }];
         });
         bound.map_err(|error| Status::unavailable(error.to_string()))
     }

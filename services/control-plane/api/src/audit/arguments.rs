@@ -97,6 +97,7 @@ const TREATMENTS: &[(Treatment, &[&str])] = &[
             "tls_key",
             "token",
             "webhook_url",
+            "worker_key",
         ],
     ),
     // Data, public keys and opaque values.

@@ -25,6 +25,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
+use super::bindings::Worker;
 use super::connections::cluster_connections;
 use super::registry::delete_registration;
 use super::revocation::wait_for_revocation;
@@ -249,6 +250,7 @@ impl HostService for Api {
         let host = host_in(&state, &self.scope, nqn).filter(|host| host.version.is_ephemeral || !is_csi_node);
         let host = host.ok_or_else(|| host_not_found(nqn))?;
         check_not_shared(&state, &self.scope, nqn)?;
+        Worker::of(&request, &request.get_ref().worker_key).check_claim(&state, nqn)?;
         let keys = host.keys.current().ok_or_else(|| {
             Reason::NoKeys.status(format!(
                 "the keys of host {} are revoked or lost; run `ashlar host rotate`, or on Kubernetes detach \

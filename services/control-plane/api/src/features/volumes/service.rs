@@ -44,7 +44,7 @@ use crate::authorization::host_scope::check_host_may_format;
 use crate::authorization::login;
 use crate::context::Api;
 use crate::features::failover::refresh_host_paths;
-use crate::features::hosts::bindings::bind_attachment;
+use crate::features::hosts::bindings::{Worker, bind_attachment};
 use crate::features::hosts::registry::{check_host_is_registered, renew_host};
 use crate::features::hosts::revocation::{grants_of, revoke_and_fence};
 use crate::features::hosts::service::{DEFAULT_KEY_TYPES, generate_keys};
@@ -347,7 +347,7 @@ impl VolumeService for Api {
         request: Request<BindHostRequest>,
     ) -> Result<Response<BindHostResponse>, Status> {
         check_host(&request, &request.get_ref().host_nqn)?;
-        let caller = request.remote_addr();
+        let worker = Worker::of(&request, &request.get_ref().worker_key);
         let request = request.into_inner();
         check_nqn(&request.host_nqn)?;
         let name = resource_id("volumes", &request.name)?;
@@ -357,7 +357,7 @@ impl VolumeService for Api {
         if !state.visible_volume(volume).is_some_and(|volume| volume.grants.lists(&request.host_nqn)) {
             return Err(volume_not_found(name));
         }
-        bind_attachment(self, volume, request, caller).await?;
+        bind_attachment(self, volume, request, worker).await?;
         Ok(Response::new(BindHostResponse {}))
     }
 
@@ -402,8 +402,10 @@ impl VolumeService for Api {
     ) -> Result<Response<RecordFormatResponse>, Status> {
         check_host(&request, &request.get_ref().host_nqn)?;
         check_host_may_format(self, &request).await?;
-        let RecordFormatRequest { name, host_nqn: host, filesystem, done } = request.into_inner();
+        let worker = Worker::of(&request, &request.get_ref().worker_key);
+        let RecordFormatRequest { name, host_nqn: host, filesystem, done, .. } = request.into_inner();
         let volume = resolve_mutable_volume(self, resource_id("volumes", &name)?).await?;
+        self.plane.read_local(|state| worker.check_claim(state, &host)).await??;
         // A line break would let a host forge lines in the description of the volume.
         if filesystem.contains(char::is_control) {
             return Err(Reason::InvalidField.status("filesystem: must not have control characters"));

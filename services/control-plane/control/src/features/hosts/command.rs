@@ -26,6 +26,9 @@ pub enum HostCommand {
         binding: HostBinding,
         /// Keys for an attachment that has none or has lost them. Ignored otherwise, and if empty.
         keys: KeySet,
+        /// Also gives the attachment to a worker.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        claim: Option<WorkerClaim>,
     },
     /// Makes a boot the only one that may use an exclusive attachment, and fences the previous one (CONTROL C89).
     SetHolder(SetHolder),
@@ -71,6 +74,15 @@ impl HostCommand {
             Self::Change { .. } => false,
         }
     }
+}
+
+/// A worker's claim to a CSI attachment. Workers are identified by the hashes of their keys (CONTROL C71).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WorkerClaim {
+    pub worker: String,
+    /// The one that it replaces, if any. Of two racing workers, only one succeeds.
+    pub previous: Option<String>,
 }
 
 /// An attachment to make, unless the host has one (CONTROL C60).

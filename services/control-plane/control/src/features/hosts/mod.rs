@@ -12,7 +12,7 @@ pub(crate) use apply::apply;
 pub(crate) use apply::grants::{check_grants, remove_hosts, set_hosts, update_key_versions};
 pub(crate) use apply::keys::{adopt_keys, foreign_host, share_if_foreign};
 pub(crate) use apply::registry::add_host;
-pub use command::{GrantHost, HostCommand, NewAttachment, PinHolder, SetHolder};
+pub use command::{GrantHost, HostCommand, NewAttachment, PinHolder, SetHolder, WorkerClaim};
 pub(crate) use health::check_health;
 pub use queries::admission::{
     Admission, UNLISTED_HOST, admission, all_hosts, find_host, other_project_listing,

@@ -8,7 +8,7 @@ use ashlar_nvme::redact_host_nqn;
 use super::keys;
 use crate::hosts::queries::admission;
 use crate::hosts::state::attachment::is_csi_attachment;
-use crate::hosts::{HostBinding, KeySet};
+use crate::hosts::{HostBinding, KeySet, WorkerClaim};
 use crate::ids::VolumeId;
 use crate::projects::QualifiedName;
 use crate::state::{Rejection, State};
@@ -56,6 +56,21 @@ pub(super) fn bind(
         }
     }
     volumes::find_mut(state, id)?.grants.add(nqn).binding = Some(binding.clone());
+    Ok(())
+}
+
+/// The attachment must exist.
+pub(super) fn claim(
+    state: &mut State,
+    id: VolumeId,
+    nqn: &str,
+    claim: &WorkerClaim,
+) -> Result<(), Rejection> {
+    let grant = volumes::find_mut(state, id)?.grants.add(nqn);
+    if grant.worker != claim.previous && grant.worker.as_ref() != Some(&claim.worker) {
+        return Err(Rejection::InUse("another worker has claimed the attachment".to_owned()));
+    }
+    grant.worker = Some(claim.worker.clone());
     Ok(())
 }
 
@@ -116,6 +131,19 @@ mod tests {
         grants::revoke(&mut state, volume(), NQN).expect("revoke access");
         assert_eq!(admission(&state), Admission::default());
         assert_eq!(admission::find_host(&state, NQN), None);
+    }
+
+    #[test]
+    fn only_one_of_two_racing_claims_succeeds() {
+        let mut state = cluster(1);
+        publish(&mut state).expect("grant access");
+        let mut claim_for = |worker: &str, previous: Option<&str>| {
+            let new = WorkerClaim { worker: worker.to_owned(), previous: previous.map(str::to_owned) };
+            claim(&mut state, volume(), NQN, &new).is_ok()
+        };
+        let results =
+            [claim_for("a", None), claim_for("b", None), claim_for("a", None), claim_for("b", Some("a"))];
+        assert_eq!(results, [true, false, true, true]);
     }
 
     #[test]

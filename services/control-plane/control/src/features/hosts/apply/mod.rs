@@ -16,9 +16,10 @@ pub(crate) fn apply(state: &mut State, command: &HostCommand) -> Result<(), Reje
     match command {
         HostCommand::Grant(grant) => atomically(state, |next| grants::grant(next, grant)),
         HostCommand::Attach { attachment } => atomically(state, |next| attachments::attach(next, attachment)),
-        HostCommand::Bind { volume, host, binding, keys } => {
-            atomically(state, |next| bindings::bind(next, *volume, host, binding, keys))
-        }
+        HostCommand::Bind { volume, host, binding, keys, claim } => atomically(state, |next| {
+            bindings::bind(next, *volume, host, binding, keys)?;
+            claim.as_ref().map_or(Ok(()), |claim| bindings::claim(next, *volume, host, claim))
+        }),
         HostCommand::SetHolder(request) => holders::set_holder(state, request),
         HostCommand::PinHolder(request) => holders::pin_holder(state, request),
         HostCommand::Register { name } => registry::register(state, name),

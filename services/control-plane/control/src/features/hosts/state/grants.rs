@@ -37,6 +37,9 @@ pub struct Grant {
     /// From where an attachment of the CSI plugin may connect. Other hosts may use any address (CONTROL C71).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub binding: Option<HostBinding>,
+    /// The hash of the key of the worker that has claimed such an attachment (CONTROL C71).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub worker: Option<String>,
     /// The boot that may use an exclusive attachment, from its first connection on (CONTROL C89).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holder: Option<Holder>,
