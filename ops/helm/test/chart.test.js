@@ -144,6 +144,18 @@ test('storage pod reports only readable devices', () => {
   assert.equal(file('readable-devices'), '/dev/zero\n');
 });
 
+test('metrics of the storage pods need the token that their PodMonitor sends', () => {
+  const values = 'storage.devices={/dev/zero},monitoring.storagePods=true';
+  const all = objects(render('--set', `image=x,${values}`));
+  const find = (wanted) => all.find(({ kind, metadata }) => kind === wanted && metadata.name === 'ashlar-storage');
+  const { name, key } = find('PodMonitor').spec.podMetricsEndpoints[0].authorization.credentials;
+  const { volumes, containers } = find('DaemonSet').spec.template.spec;
+  const volume = volumes.find(({ secret }) => secret?.secretName === name);
+  const { mountPath } = containers[0].volumeMounts.find((mount) => mount.name === volume.name);
+  assert.ok(startStorageNode(values, 'a')('ashlard.toml').includes(`token_file = "${mountPath}/${key}"`));
+  assert.ok(containers[1].args.includes(`--metrics-secret=${name}`));
+});
+
 test('storage pod fails on a node that the values do not cover', () => {
   assert.throws(() => startStorageNode('storage.nodeDevices.a={/dev/zero}', 'b'), /b is not in storage.nodeDevices/);
 });

@@ -33,7 +33,7 @@ app.kubernetes.io/component: {{ . }}
 
 {{- /* The names of the Secrets that the storage pods maintain, as a JSON list. Argument: the root context */}}
 {{- define "ashlar.credentialSecrets" -}}
-{{- $secrets := list "ashlar-admin" .Values.controller.secret .Values.node.secret }}
+{{- $secrets := list "ashlar-admin" .Values.controller.secret .Values.node.secret "ashlar-metrics" }}
 {{- .Values.console.enabled | ternary (append $secrets .Values.console.secret) $secrets | toJson }}
 {{- end }}
 

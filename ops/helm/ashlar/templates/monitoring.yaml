@@ -46,6 +46,8 @@ spec:
     matchLabels: {{- include "ashlar.selector" "storage-node" | nindent 6 }}
   podMetricsEndpoints:
     - port: metrics
+      authorization:
+        credentials: { name: ashlar-metrics, key: token }
       relabelings:
         - { action: replace, targetLabel: job, replacement: ashlar }
         - { action: replace, targetLabel: cluster, replacement: {{ .cluster | quote }} }

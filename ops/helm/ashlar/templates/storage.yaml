@@ -80,7 +80,7 @@ spec:
               mkdir -p /etc/ashlar
               cat > /etc/ashlar/ashlard.toml << END
               cores = { count = {{ .Values.storage.cores }}, pin = false{{ with .Values.storage.threads }}, threads = {{ . }}{{ end }} }
-              metrics = { listen = "$NODE_IP:9420" }
+              metrics = { listen = "$NODE_IP:9420", token_file = "/run/metrics/token" }
               portal = [{ listen = "$address:4420" }]
               encryption = { keyring = "/run/keyring/keyring" }
               [cluster]
@@ -144,6 +144,7 @@ spec:
             - { name: status, mountPath: /run/ashlar }
             - { name: dev, mountPath: /dev }
             - { name: keyring, mountPath: /run/keyring, readOnly: true }
+            - { name: metrics, mountPath: /run/metrics, readOnly: true }
         - name: bootstrap
           image: {{ include "ashlar.image" . }}
           command:
@@ -166,8 +167,9 @@ spec:
             - --admin-secret={{ index $secrets 0 }}
             - --controller-secret={{ index $secrets 1 }}
             - --node-secret={{ index $secrets 2 }}
+            - --metrics-secret={{ index $secrets 3 }}
             {{- if .Values.console.enabled }}
-            - --console-secret={{ index $secrets 3 }}
+            - --console-secret={{ index $secrets 4 }}
             {{- end }}
             - --project={{ .Values.storage.project | default "kubernetes" }}
             - --status-file=/run/ashlar/status
@@ -195,6 +197,9 @@ spec:
           hostPath: { path: /dev }
         - name: keyring
           secret: { secretName: {{ .Values.storage.keyringSecret }}, optional: true, defaultMode: 256 }
+        # The leader's pod creates it. Until then, the nodes refuse every scrape.
+        - name: metrics
+          secret: { secretName: {{ index $secrets 3 }}, optional: true, defaultMode: 256 }
 ---
 # Lets the nodes find each other after all of their addresses have changed.
 apiVersion: v1

@@ -364,7 +364,7 @@ rules:
     verbs: [get, update]
   - apiGroups: ['']
     resources: [secrets]
-    resourceNames: ["ashlar-admin","controller-credential","node-credential","ashlar-console"]
+    resourceNames: ["ashlar-admin","controller-credential","node-credential","ashlar-metrics","ashlar-console"]
     verbs: [get, update]
   # The drain guards. The admission policy allows no other pods.
   - apiGroups: ['']
@@ -682,7 +682,7 @@ spec:
               mkdir -p /etc/ashlar
               cat > /etc/ashlar/ashlard.toml << END
               cores = { count = 4, pin = false, threads = 2 }
-              metrics = { listen = "$NODE_IP:9420" }
+              metrics = { listen = "$NODE_IP:9420", token_file = "/run/metrics/token" }
               portal = [{ listen = "$address:4420" }]
               encryption = { keyring = "/run/keyring/keyring" }
               [cluster]
@@ -743,6 +743,7 @@ spec:
             - { name: status, mountPath: /run/ashlar }
             - { name: dev, mountPath: /dev }
             - { name: keyring, mountPath: /run/keyring, readOnly: true }
+            - { name: metrics, mountPath: /run/metrics, readOnly: true }
         - name: bootstrap
           image: registry.example/ashlar:0.6.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command:
@@ -766,6 +767,7 @@ spec:
             - --admin-secret=ashlar-admin
             - --controller-secret=controller-credential
             - --node-secret=node-credential
+            - --metrics-secret=ashlar-metrics
             - --console-secret=ashlar-console
             - --project=kubernetes
             - --status-file=/run/ashlar/status
@@ -796,6 +798,9 @@ spec:
           hostPath: { path: /dev }
         - name: keyring
           secret: { secretName: master-keys, optional: true, defaultMode: 256 }
+        # The leader's pod creates it. Until then, the nodes refuse every scrape.
+        - name: metrics
+          secret: { secretName: ashlar-metrics, optional: true, defaultMode: 256 }
 ---
 # Source: ashlar/templates/console.yaml
 apiVersion: apps/v1
@@ -1243,6 +1248,8 @@ spec:
       app.kubernetes.io/component: storage-node
   podMetricsEndpoints:
     - port: metrics
+      authorization:
+        credentials: { name: ashlar-metrics, key: token }
       relabelings:
         - { action: replace, targetLabel: job, replacement: ashlar }
         - { action: replace, targetLabel: cluster, replacement: "1" }
@@ -1464,7 +1471,7 @@ spec:
     # Other Secrets could request the token of a service account, or forge a revision of the Helm release.
     - expression: >-
         variables.kind != 'Secret' || variables.object.type == 'Opaque' &&
-        variables.object.metadata.name in ["ashlar-admin","controller-credential","node-credential","ashlar-console"]
+        variables.object.metadata.name in ["ashlar-admin","controller-credential","node-credential","ashlar-metrics","ashlar-console"]
       message: Ashlar's storage pods may only create the Secrets with Ashlar's credentials
     - expression: >-
         variables.kind in ['ConfigMap', 'Secret'] ||

@@ -32,6 +32,8 @@ pub struct Config {
     pub log: LogSettings,
     /// Metrics listen address, or `None` if disabled.
     pub metrics: Option<SocketAddr>,
+    /// The file with the token that a scrape must present, if it needs one.
+    pub metrics_token_file: Option<PathBuf>,
     /// Tracing settings, or `None` if disabled.
     pub traces: Option<TraceSettings>,
     /// NVMe/TCP portals. Never empty.
@@ -127,6 +129,7 @@ pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Prob
         cores: cores::settings(&mut validator, &document.cores, &document.buffers, machine),
         log: LogSettings { level: document.log.level, format: document.log.format },
         metrics: metrics(&mut validator, &document),
+        metrics_token_file: metrics_token_file(&mut validator, &document),
         traces: traces::settings(&mut validator, &document.traces),
         portals: portals::settings(&mut validator, &document.portal),
         has_explicit_portals: !document.portal.is_empty(),
@@ -143,6 +146,16 @@ pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Prob
         index_bytes: pools::index_bytes(&mut validator, &document.snapshots),
     };
     validator.finish(config)
+}
+
+fn metrics_token_file(validator: &mut Validator<'_>, document: &Document) -> Option<PathBuf> {
+    let text = document.metrics.token_file.as_ref()?;
+    let path = PathBuf::from(text.get_ref());
+    if !path.is_absolute() {
+        // The value is not quoted, in case it is the token itself.
+        validator.reject(text.span(), "expected the absolute path of a file with a token");
+    }
+    Some(path)
 }
 
 fn metrics(validator: &mut Validator<'_>, document: &Document) -> Option<SocketAddr> {

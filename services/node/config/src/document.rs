@@ -101,6 +101,7 @@ pub enum LogFormat {
 pub(super) struct MetricsTable {
     pub(super) enabled: Option<Spanned<bool>>,
     pub(super) listen: Option<Spanned<String>>,
+    pub(super) token_file: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize, Default)]

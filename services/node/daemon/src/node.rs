@@ -128,7 +128,13 @@ impl Node {
             Some(address) => {
                 let listening = server::listen(address);
                 let (listener, bound) = listening.map_err(|source| NodeError::Metrics { address, source })?;
-                tokio::spawn(server::serve(listener, Arc::clone(&observer), management.handle().clone()));
+                let token_file = config.metrics_token_file.clone();
+                tokio::spawn(server::serve(
+                    listener,
+                    Arc::clone(&observer),
+                    token_file,
+                    management.handle().clone(),
+                ));
                 Some(bound)
             }
         };

@@ -7,7 +7,7 @@ pub(crate) fn settings_requiring_restart(running: &Config, new: &Config) -> Vec<
     let settings = [
         ("cores and buffers", running.cores != new.cores),
         ("log.format", running.log.format != new.log.format),
-        ("metrics", running.metrics != new.metrics),
+        ("metrics", running.metrics != new.metrics || running.metrics_token_file != new.metrics_token_file),
         ("traces", running.traces != new.traces),
         ("portals", running.portals != new.portals),
         ("state", running.state_directory != new.state_directory),

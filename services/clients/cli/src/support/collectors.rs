@@ -61,10 +61,7 @@ pub(super) fn all(args: &SupportArgs) -> Vec<(String, Collector)> {
     let config = args.config.clone();
     let metrics = args.metrics.clone();
     let timeout = args.node.timeout();
-    add(
-        "metrics.txt",
-        Box::new(move || scrape(&metrics.unwrap_or_else(|| metrics_address(&config)), timeout)),
-    );
+    add("metrics.txt", Box::new(move || scrape(metrics, &config, timeout)));
     if args.logs.is_empty() {
         let status = ["status", "--full", "--no-pager", "ashlard"];
         add("service.txt", Box::new(move || run("systemctl", &status)));
@@ -173,22 +170,27 @@ fn run(program: &str, args: &[&str]) -> io::Result<String> {
     }
 }
 
-/// Returns the metrics address from the node's configuration, or the default.
-fn metrics_address(config: &Path) -> String {
-    let table = ashlar_text_file::read(config, Kind::CONFIGURATION)
-        .ok()
-        .and_then(|text| text.parse::<toml::Table>().ok());
-    let listen = table.as_ref().and_then(|table| table.get("metrics")?.get("listen")?.as_str());
-    listen.unwrap_or(super::DEFAULT_METRICS_ADDRESS).to_owned()
+/// Returns a key of the table `[metrics]` in the node's configuration.
+fn metrics_setting(config: &Path, key: &str) -> Option<String> {
+    let table: toml::Table = ashlar_text_file::read(config, Kind::CONFIGURATION).ok()?.parse().ok()?;
+    Some(table.get("metrics")?.get(key)?.as_str()?.to_owned())
 }
 
-/// Fetches `/metrics`. HTTP/1.0 avoids the need for an HTTP client library.
-fn scrape(address: &str, timeout: Duration) -> io::Result<String> {
+/// Fetches `/metrics`, by default from the configured address. HTTP/1.0 avoids the need for an HTTP client library.
+fn scrape(address: Option<String>, config: &Path, timeout: Duration) -> io::Result<String> {
+    let address = address.or_else(|| metrics_setting(config, "listen"));
+    let address = address.as_deref().unwrap_or(super::DEFAULT_METRICS_ADDRESS);
     let read = || {
         let socket_address = address.to_socket_addrs()?.next().ok_or(io::ErrorKind::AddrNotAvailable)?;
         let mut stream = TcpStream::connect_timeout(&socket_address, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n")?;
+        if let Some(file) = metrics_setting(config, "token_file") {
+            let token = ashlar_text_file::read_value(Path::new(&file))
+                .map_err(|error| io::Error::other(format!("failed to read token file {file}: {error}")))?;
+            write!(stream, "Authorization: Bearer {}\r\n", *token)?;
+        }
+        stream.write_all(b"\r\n")?;
         let mut bytes = Vec::new();
         stream.take(READ_MAX).read_to_end(&mut bytes)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())

@@ -29,7 +29,7 @@ use super::drain_guard::{DrainActivity, DrainGuard};
 use super::events::Events;
 use super::membership::{self, CONFIG_MAP, Local, ObservedState, Record, Step};
 use super::readiness::{self, Stability};
-use super::secrets::CredentialSecret;
+use super::secrets::{CredentialSecret, ensure_metrics_token};
 
 /// Interval between passes while the pod is not ready, or a node is being drained.
 const STARTUP_INTERVAL: Duration = Duration::from_secs(2);
@@ -79,6 +79,9 @@ pub(crate) struct BootstrapArgs {
     /// Secret for the credential of the web console
     #[arg(long, value_name = "NAME")]
     console_secret: Option<String>,
+    /// Secret for the token with which Prometheus reads the metrics
+    #[arg(long, value_name = "NAME")]
+    metrics_secret: Option<String>,
     /// Project to which the credentials of both plugins are limited
     #[arg(long, value_name = "NAME")]
     project: String,
@@ -254,6 +257,7 @@ impl BootstrapArgs {
             for secret in self.secrets() {
                 outcomes.push(secret.reconcile(kubernetes, &self.api, cluster));
             }
+            outcomes.extend(self.metrics_secret.as_ref().map(|name| ensure_metrics_token(kubernetes, name)));
             let mut guard = DrainGuard { kubernetes, api: &self.api, events: &mut drains.events };
             match guard.reconcile(&self.labels) {
                 Ok(activity) => drains.is_active = activity == DrainActivity::Active,

@@ -1,4 +1,5 @@
-//! Keeps a valid credential, with the current CA and member addresses, in each credential Secret.
+//! Keeps a valid credential, with the current CA and member addresses, in each credential Secret, and a token in
+//! that of the metrics.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -10,7 +11,7 @@ use ashlar_proto::v1::project_service_client::ProjectServiceClient;
 use ashlar_proto::v1::{Cluster, CreateProjectRequest, Credential};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use serde_json::Value;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::client::{Client, Kind};
@@ -178,6 +179,15 @@ impl CredentialSecret<'_> {
     }
 }
 
+/// Creates the Secret with the token for the metrics of the storage nodes, unless it exists.
+pub(super) fn ensure_metrics_token(kubernetes: &Client, name: &str) -> Outcome {
+    if kubernetes.get(Kind::Secret, name)?.is_some() {
+        return Ok(());
+    }
+    let token = BASE64_STANDARD.encode(Uuid::new_v4().simple().to_string());
+    kubernetes.save(Kind::Secret, name, json!({ "data": { "token": token } }))
+}
+
 fn create_project(api: &ApiArgs, project: &str) -> Outcome {
     let request = CreateProjectRequest { display_name: project.to_owned(), quota_bytes: None };
     api.call(&format!("creating project {project}"), async |channel| {
@@ -188,7 +198,6 @@ fn create_project(api: &ApiArgs, project: &str) -> Outcome {
 #[cfg(test)]
 mod tests {
     use ashlar_proto::v1::Member;
-    use serde_json::json;
 
     use super::*;
 

@@ -3,9 +3,11 @@
 use std::error::Error;
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_control_server::pki::fingerprint;
 use ashlar_control_server::runtimes::run_on;
 use ashlar_http::{KeepAlive, Limits};
 use axum::Router;
@@ -54,12 +56,47 @@ pub fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
 
 /// Serves requests until the runtime shuts down. Only scrapes run on `management`, so that a flood of API calls cannot
 /// fail a health check (CONTROL C79).
-pub async fn serve<S: Source>(listener: TcpListener, source: Arc<S>, management: Handle) {
-    let router = Router::new()
-        .route("/metrics", get(move |source, headers| metrics_on::<S>(management, source, headers)))
-        .route("/healthz", get(health::<S>))
-        .with_state(source);
+pub async fn serve<S: Source>(
+    listener: TcpListener,
+    source: Arc<S>,
+    token_file: Option<PathBuf>,
+    management: Handle,
+) {
+    let scrape = async move |source, headers: HeaderMap| {
+        if let Some(refusal) = check_token(token_file, &headers).await {
+            return refusal;
+        }
+        metrics_on::<S>(management, source, headers).await
+    };
+    let router =
+        Router::new().route("/metrics", get(scrape)).route("/healthz", get(health::<S>)).with_state(source);
     ashlar_http::serve(&listener, None, router, LIMITS).await;
+}
+
+/// Returns the refusal of a scrape that lacks the token. The file is read each time, because Kubernetes fills and
+/// replaces it while the node runs.
+async fn check_token(token_file: Option<PathBuf>, headers: &HeaderMap) -> Option<Response> {
+    let path = token_file?;
+    let unauthorized = || {
+        let text = "send the token in metrics.token_file as a bearer token\n";
+        (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response()
+    };
+    let credentials =
+        headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.split_once(' '));
+    let Some((_, presented)) = credentials.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) else {
+        return Some(unauthorized());
+    };
+    let read = tokio::task::spawn_blocking(move || ashlar_text_file::read_value(&path)).await;
+    match read.unwrap_or_else(|error| Err(error.into())) {
+        // Hashes are compared, so that the time taken says nothing about the token.
+        Ok(token) => {
+            (fingerprint(token.as_bytes()) != fingerprint(presented.trim().as_bytes())).then(unauthorized)
+        }
+        Err(error) => {
+            let text = format!("failed to read metrics.token_file: {error}\n");
+            Some((StatusCode::SERVICE_UNAVAILABLE, text).into_response())
+        }
+    }
 }
 
 /// Returns whether the client accepts OpenMetrics. Other parsers reject exemplars.
@@ -136,6 +173,26 @@ mod tests {
 
         async fn health_error(&self) -> Option<String> {
             None
+        }
+    }
+
+    #[tokio::test]
+    async fn scrape_needs_the_current_token_once_a_file_is_configured() {
+        let directory = tempfile::tempdir().expect("create directory");
+        let path = directory.path().join("token");
+        let refusal = async |authorization: &'static str| {
+            let headers =
+                HeaderMap::from_iter([(header::AUTHORIZATION, HeaderValue::from_static(authorization))]);
+            check_token(Some(path.clone()), &headers).await.map(|response| response.status())
+        };
+        assert!(check_token(None, &HeaderMap::new()).await.is_none());
+        assert_eq!(refusal("Bearer hush").await, Some(StatusCode::SERVICE_UNAVAILABLE));
+        std::fs::write(&path, "").expect("write file");
+        assert_eq!(refusal("Bearer ").await, Some(StatusCode::SERVICE_UNAVAILABLE));
+        std::fs::write(&path, "hush\n").expect("write file");
+        assert_eq!(refusal("Bearer hush").await, None);
+        for wrong in ["", "Bearer ", "Bearer hus", "Basic hush"] {
+            assert_eq!(refusal(wrong).await, Some(StatusCode::UNAUTHORIZED), "{wrong}");
         }
     }
 
