@@ -196,8 +196,9 @@ fn has_date_form(text: &str) -> bool {
     is_number(year, 4) && is_number(month, 2) && !domain.is_empty() && !domain.starts_with(':')
 }
 
-/// Length of a UUID in text form.
+/// Length of a UUID in text form, with and without its hyphens.
 const UUID_CHARS: usize = 36;
+const UUID_DIGITS: usize = 32;
 /// Length of the UUID prefix that redaction keeps, enough to distinguish hosts.
 const UUID_CHARS_SHOWN: usize = 8;
 
@@ -205,11 +206,18 @@ const UUID_CHARS_SHOWN: usize = 8;
 /// read-only users get this form. NQNs without a UUID are not considered secret and are returned unchanged.
 #[must_use]
 pub fn redact_host_nqn(host_nqn: &str) -> String {
-    let parts = host_nqn.len().checked_sub(UUID_CHARS).and_then(|start| host_nqn.split_at_checked(start));
+    let length = if has_uuid_without_hyphens(host_nqn) { UUID_DIGITS } else { UUID_CHARS };
+    let parts = host_nqn.len().checked_sub(length).and_then(|start| host_nqn.split_at_checked(start));
     match parts {
         Some((prefix, uuid)) if is_uuid(uuid) => format!("{prefix}{}…", &uuid[..UUID_CHARS_SHOWN]),
         _ => host_nqn.to_owned(),
     }
+}
+
+/// Returns whether an NQN has the UUID form, but without hyphens. Linux accepts that, and scripts that use the machine
+/// ID write it.
+pub fn has_uuid_without_hyphens(nqn: &str) -> bool {
+    nqn.split_once(UUID_PREFIX).is_some_and(|(_, uuid)| uuid.len() == UUID_DIGITS && is_uuid(uuid))
 }
 
 /// The beginnings of the host NQNs that Ashlar generates for attachments. Each ends with the attachment's UUID.
@@ -228,11 +236,7 @@ pub fn is_attachment(host: &Nqn) -> bool {
 }
 
 fn is_uuid(text: &str) -> bool {
-    text.len() == UUID_CHARS
-        && text.bytes().enumerate().all(|(i, b)| match i {
-            8 | 13 | 18 | 23 => b == b'-',
-            _ => b.is_ascii_hexdigit(),
-        })
+    [UUID_CHARS, UUID_DIGITS].contains(&text.len()) && uuid::Uuid::try_parse(text).is_ok()
 }
 
 impl fmt::Display for Nqn {
@@ -309,6 +313,8 @@ mod tests {
     fn redaction_truncates_only_trailing_uuids() {
         let name = |end: &str| format!("nqn.2014-08.org.nvmexpress:uuid:47c4e13d{end}");
         assert_eq!(redact_host_nqn(&name("-648a-4739-83f5-b6323569d949")), name("…"));
+        let bare = Nqn::parse(&name("648a473983f5b6323569d949")).expect("a UUID needs no hyphens");
+        assert_eq!(redact_host_nqn(bare.as_str()), name("…"));
         for other in ["nqn.2026-01.example:host-1", "*", "", "ä-648a-4739-83f5-b6323569d9490123456"] {
             assert_eq!(redact_host_nqn(other), other);
         }

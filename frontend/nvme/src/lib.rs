@@ -36,6 +36,6 @@ pub mod wire;
 
 pub use command::{Cqe, Sqe};
 pub use connect_options::{NVME_CONNECT_OPTIONS, connect_command};
-pub use ids::{Cntlid, CommandId, HostId, Lba, Nqn, Nsid, Qid, redact_host_nqn};
+pub use ids::{Cntlid, CommandId, HostId, Lba, Nqn, Nsid, Qid, has_uuid_without_hyphens, redact_host_nqn};
 pub use status::Status;
 pub use wire::{DecodeError, Wire};

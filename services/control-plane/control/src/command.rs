@@ -1,6 +1,7 @@
 //! State machine commands. Each carries its preconditions and all nondeterministic inputs, such as IDs, placements and
 //! the time (CONTROL C8).
 
+use ashlar_nvme::has_uuid_without_hyphens;
 use serde::{Deserialize, Serialize};
 
 use crate::backups::BackupCommand;
@@ -10,7 +11,7 @@ use crate::encryption::EncryptionCommand;
 use crate::failover::FailoverCommand;
 use crate::gray_failure::GrayFailureCommand;
 use crate::health::HealthChanges;
-use crate::hosts::HostCommand;
+use crate::hosts::{GrantHost, HostCommand};
 use crate::integrity::IntegrityCommand;
 use crate::nodes::NodeCommand;
 use crate::notifications::NotificationCommand;
@@ -97,6 +98,15 @@ impl Command {
             }
             Self::Policy(command) => command.feature_level(),
             Self::Credential(command) => command.feature_level(),
+            // An older member would not admit such a host, and would record its events with the whole NQN.
+            Self::Host(
+                HostCommand::Grant(GrantHost { host, .. }) | HostCommand::Change { nqn: host, .. },
+            ) if has_uuid_without_hyphens(host) => FeatureLevel::V0_7,
+            Self::Volume(VolumeCommand::Create(new))
+                if new.hosts.iter().any(|host| has_uuid_without_hyphens(host)) =>
+            {
+                FeatureLevel::V0_7
+            }
             Self::Backup(command) => command.feature_level(),
             Self::Cluster(ClusterCommand::AddToken { creator: Some(_), .. })
             | Self::Host(HostCommand::PinHolder(_) | HostCommand::Bind { claim: Some(_), .. })

@@ -15,7 +15,7 @@ use super::problem::Problem;
 use super::values::Values;
 use crate::cluster::{Reading, query};
 use crate::context::Context;
-use crate::view::{self, Section, Tone, url};
+use crate::view::{self, Section, url};
 
 /// How often one submission asks whether a node can be stopped. Switchovers usually finish within this time.
 const MAINTENANCE_ATTEMPTS: u32 = 20;
@@ -47,12 +47,7 @@ impl StartMaintenance {
                 p { "Node " (name) " is in maintenance. Check whether it is ready before you stop it." }
             }
             (view::reading(&self.blockers, "blockers", |blockers, _| html! {
-                @if !blockers.is_empty() {
-                    (view::callout(Tone::Warning, html! {
-                        strong { "The node must not be stopped now" }
-                        @for blocker in blockers { p { (view::prose(&view::capitalize(blocker))) } }
-                    }))
-                }
+                @if !blockers.is_empty() { (view::stop_blockers(blockers)) }
             }))
         }
     }
@@ -108,8 +103,8 @@ impl Action for StartMaintenance {
                 .await?;
             blockers = step.blockers;
             if blockers.is_empty() {
-                let message =
-                    format!("Node {} is in maintenance, and can be stopped.", self.node.display_name);
+                // The node's page says whether it can be stopped, because that can change at any time.
+                let message = format!("The maintenance of node {} has started.", self.node.display_name);
                 return Ok(Done::new(url::node(&self.node.uid), message));
             }
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;

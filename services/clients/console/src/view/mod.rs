@@ -27,5 +27,5 @@ pub(crate) use self::hosts::attach_command;
 pub(crate) use self::io::io_charts;
 pub(crate) use self::layout::{Page, Section, not_found, standalone_page};
 pub(crate) use self::states::{backup_badge, device_badge};
-pub(crate) use self::status::{Tone, badge, callout, reading};
+pub(crate) use self::status::{Tone, badge, callout, reading, stop_blockers};
 pub(crate) use self::text::{capitalize, prose, sentence, time};

@@ -94,6 +94,17 @@ fn clock(time: SystemTime) -> Html {
     html! { time datetime=(exact) { (exact.replace('T', " ").replace('Z', " UTC")) } }
 }
 
+/// Says why a node must not be stopped.
+pub(crate) fn stop_blockers(blockers: &[String]) -> Html {
+    callout(
+        Tone::Warning,
+        html! {
+            strong { "The node must not be stopped now" }
+            @for blocker in blockers { p { (super::prose(&super::capitalize(blocker))) } }
+        },
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

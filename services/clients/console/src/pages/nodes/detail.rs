@@ -13,10 +13,10 @@ use super::devices::{self, Scope};
 use super::list::limited_to_project;
 use super::{load, summary};
 use crate::cluster::query::Subject;
-use crate::cluster::{Reading, query};
+use crate::cluster::{Freshness, Reading, query};
 use crate::context::Context;
 use crate::view::{
-    self, ButtonStyle, Page, Section, action_link, capacity_bar, card, conditions, facts, io_charts,
+    self, ButtonStyle, Page, Section, Tone, action_link, capacity_bar, card, conditions, facts, io_charts,
     not_found, reading, table, url,
 };
 
@@ -45,6 +45,11 @@ async fn node_page(cx: &Context, node: &Node, nodes: &Reading<Vec<Node>>) -> Pag
         cx.read(query::Devices),
         cx.read(query::Disks),
     );
+    let blockers = if node.maintenance_reason.is_empty() || node.unreachable {
+        None
+    } else {
+        Some(cx.read(query::StopBlockers { node: node.uid.clone() }).await)
+    };
     let load = load::current(node, &io);
     let operations = operations.value().into_iter().flatten();
     let operations =
@@ -53,6 +58,7 @@ async fn node_page(cx: &Context, node: &Node, nodes: &Reading<Vec<Node>>) -> Pag
         html! {
             div.stack {
                 (summary::notices(&cx.names, node))
+                @if let Some(blockers) = &blockers { (stop_verdict(blockers)) }
                 @if !node.conditions.is_empty() { (card("Problems", conditions(cx, &node.conditions, freshness))) }
                 @if !operations.is_empty() { (card("Operations", view::operations(cx, &operations))) }
                 (card("Device I/O", html! {
@@ -84,6 +90,15 @@ async fn node_page(cx: &Context, node: &Node, nodes: &Reading<Vec<Node>>) -> Pag
     Page::new(Section::Nodes, &node.display_name, body)
         .status(summary::state_badge(node, nodes.freshness()))
         .actions(links)
+}
+
+/// Says whether a node in maintenance can be stopped. Another node may have failed since the maintenance began.
+fn stop_verdict(blockers: &Reading<Vec<String>>) -> Html {
+    reading(blockers, "blockers", |blockers, freshness| match freshness {
+        _ if !blockers.is_empty() => view::stop_blockers(blockers),
+        Freshness::Fresh => view::callout(Tone::Info, html! { "The node can be stopped." }),
+        Freshness::Stale => html! { p { "It is unknown whether the node can be stopped." } },
+    })
 }
 
 struct Action {
@@ -181,5 +196,13 @@ mod tests {
         let rebooting =
             Node { unreachable: true, maintenance_reason: "reboot".to_owned(), ..Node::default() };
         assert_eq!(names(rebooting), ["start-rebuild", "end-maintenance", "drain-node"]);
+    }
+
+    #[test]
+    fn node_can_be_stopped_only_while_nothing_blocks_that() {
+        let says_so = |blockers| stop_verdict(&blockers).into_string().contains("The node can be stopped");
+        assert!(says_so(Reading::Fresh(Vec::new().into())));
+        assert!(!says_so(Reading::Fresh(vec!["the quorum would be lost".to_owned()].into())));
+        assert!(!says_so(Reading::Unknown { reason: "timed out".to_owned() }));
     }
 }

@@ -165,6 +165,7 @@ pub fn pending_segments(state: &State, volume: &Volume) -> u64 {
 }
 
 /// A pool, and what one run has placed in it.
+#[derive(Clone)]
 pub(super) struct Candidate<'a> {
     pub(crate) location: Location<'a>,
     /// Available bytes, less earlier placements in this run.
@@ -219,7 +220,8 @@ pub(crate) fn place(
 pub struct Capacity {
     /// The size of the largest volume that [`place`] accepts.
     pub largest_bytes: u64,
-    /// An upper bound on the total size of new volumes. It can be larger, because segments are placed whole.
+    /// An upper bound on the total size of new volumes on the nodes that are up. While all are, it is at least
+    /// `largest_bytes`, because segments are placed whole.
     pub total_bytes: u64,
     /// Unprovisioned pool capacity that would remain, because other failure domains have none for the other replicas.
     pub unusable_bytes: u64,
@@ -251,7 +253,10 @@ pub(crate) fn capacity(view: ClusterView<'_>, request: &PlacementRequest) -> Cap
     };
     // The `large` largest domains hold at most one replica each, so the others must hold the rest.
     let replicas = request.replica_count.max(1) as usize;
-    let sums = by_domain(&candidates, u64::saturating_add);
+    // A node that is down can be given a replica, but may never come back to store it.
+    let reachable =
+        Vec::from_iter(candidates.iter().filter(|candidate| !candidate.location.node.is_down).cloned());
+    let sums = by_domain(&reachable, u64::saturating_add);
     let bound = |large: usize| {
         sums.iter().skip(large).copied().fold(0, u64::saturating_add) / (replicas - large) as u64
     };

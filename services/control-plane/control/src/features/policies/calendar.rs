@@ -31,6 +31,10 @@ pub enum CalendarError {
     /// The expression is malformed.
     #[error("invalid cron expression {expression:?} ({cause}); expected MINUTE HOUR DAY MONTH WEEKDAY")]
     Syntax { expression: String, cause: String },
+    #[error(
+        "cron expression {expression:?} has the step {step} in a field that starts over after {values}; use --every"
+    )]
+    LongStep { expression: String, step: u32, values: u32 },
     /// The expression is for a date such as February 30.
     #[error("cron expression {0:?} matches no date; check its day and month")]
     NoMatch(String),
@@ -151,7 +155,21 @@ fn run_time_ms(times: &Times, index: usize, hash: u64, policy: &Policy) -> u64 {
 /// Says which setting is invalid.
 pub fn check_timing(policy: &Policy, now_ms: u64) -> Result<(), CalendarError> {
     zone(&policy.time_zone)?;
+    if let Timing::Cron(expression) = &policy.timing {
+        check_steps(expression)?;
+    }
     Calendar::new(now_ms).times(policy).map(drop)
+}
+
+/// Refuses a step that is longer than its field. `*/90` in the minutes would run every hour.
+fn check_steps(expression: &str) -> Result<(), CalendarError> {
+    for (field, values) in expression.split_whitespace().zip([60, 24, 31, 12, 7]) {
+        let mut steps = field.split(',').filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
+        if let Some(step) = steps.find(|step| *step > values) {
+            return Err(CalendarError::LongStep { expression: expression.to_owned(), step, values });
+        }
+    }
+    Ok(())
 }
 
 /// Returns how many more runs `new` has than `old` until the third run of `old`, up to as many as `new` keeps.
@@ -249,6 +267,13 @@ mod tests {
     use crate::policies::Assignment;
 
     const HOUR_MS: u64 = 3_600_000;
+
+    #[test]
+    fn step_is_at_most_as_long_as_its_field() {
+        let results =
+            ["*/60 0/6 * * *", "*/90 * * * *", "0 1,*/48 * * *"].map(|text| check_steps(text).is_ok());
+        assert_eq!(results, [true, false, false]);
+    }
 
     #[test]
     fn default_retention_keeps_all_runs_of_a_day() {

@@ -308,6 +308,14 @@ fn total_capacity_can_exceed_the_largest_volume() {
     assert_eq!(gib(&[("a", 100), ("b", 40), ("c", 30)]), (70, 70, 30));
 }
 
+#[test]
+fn total_capacity_leaves_out_nodes_that_are_down() {
+    let mut state = cluster(&[("a", 8); 3]);
+    let first = *state.nodes.keys().next().expect("there are nodes");
+    state.nodes.get_mut(&first).expect("node exists").is_down = true;
+    assert_eq!(capacity(view(&state, &NO_NODES), &request(2, 100, FailureDomain::Node)).total_bytes, 8 * GIB);
+}
+
 proptest::proptest! {
     #[test]
     fn largest_volume_fits_and_one_more_extent_does_not(
