@@ -2,8 +2,9 @@
 
 use std::ops::{BitAnd, BitOr, BitOrAssign, Not};
 
-/// Maximum number of replicas that a shard writes to: three in sync and one resyncing.
-pub(crate) const MEMBERS_MAX: usize = 4;
+/// Maximum number of replicas that a shard writes to: as many as a [`MemberSet`] holds. The control plane places at
+/// most four, but absent ones can return while lost blocks keep it from removing any.
+pub(crate) const MEMBERS_MAX: usize = u8::BITS as usize;
 
 /// The position of a shard among those that one core owns in a volume, in the order in which they were opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

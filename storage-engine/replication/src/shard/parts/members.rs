@@ -48,7 +48,7 @@ impl<P> Members<P> {
             }
             None => members.push(Rc::clone(&member)),
         }
-        assert!(members.len() <= MEMBERS_MAX, "a fanout has room for every member");
+        assert!(members.len() <= MEMBERS_MAX, "each member has a slot of its own");
         Some(member)
     }
 

@@ -25,7 +25,7 @@ use crate::trash::{self, PurgeCause, Relief};
 use crate::volumes::{Placement, Replica, Volume};
 use crate::{ClusterView, Command, gray_failure, nodes, snapshots};
 
-/// Maximum number of replicas that a primary writes to (docs/design/replication.md).
+/// Maximum number of replicas that a primary is given to write to (docs/design/replication.md).
 const ACTIVE_REPLICAS_MAX: usize = 4;
 
 /// Maximum number of removals per pass, so that other proposals are not delayed.
