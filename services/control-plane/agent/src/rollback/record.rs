@@ -99,7 +99,8 @@ impl ProgressRecord {
             // A node that has joined again since has a new log, and its peers may hold a mark of either.
             Some(own) => Forgotten {
                 writes: seen.writes > own.writes,
-                entries: seen.disk == own.disk && seen.revision > own.revision,
+                // A mark lags behind the log, so an image that lacks writes may also lack the latest entries.
+                entries: seen.disk == own.disk && (seen.revision > own.revision || seen.writes > own.writes),
             },
             None if seen.run < self.first_run => {
                 let later = self.reinstallation.as_ref().filter(|later| seen.run < later.first_run);
@@ -116,7 +117,9 @@ impl ProgressRecord {
     pub(super) fn accept(&mut self, seen: &Mark, witness: NodeId, is_serving: bool) {
         let forgotten = self.compare(seen);
         match self.position(seen) {
-            Some(index) if forgotten.entries => self.runs[index].revision = seen.revision,
+            Some(index) if forgotten.entries => {
+                self.runs[index].revision = self.runs[index].revision.max(seen.revision);
+            }
             Some(_) => {}
             None => self.runs.push(Mark { changes: JournalPositions::default(), ..*seen }),
         }
@@ -194,6 +197,14 @@ mod tests {
         image.accept(&idle, WITNESS, false);
         assert_eq!((image.rollback, image.compare(&idle)), (None, NOTHING));
         assert!(image.compare(&run(&mut record, 1, 1, 2)).writes);
+    }
+
+    #[test]
+    fn image_that_lacks_writes_may_lack_entries_that_no_mark_shows() {
+        let mut record = ProgressRecord::default();
+        run(&mut record, 1, 5, 1);
+        let image = record.clone();
+        assert_eq!(image.compare(&run(&mut record, 1, 1, 1)), Forgotten { writes: true, entries: true });
     }
 
     /// Returns the position of the only lane of a device.
