@@ -110,7 +110,7 @@ pub(super) async fn remote_replica_uses_32_cores(h: &Harness) {
 
 /// Every call from the control thread wakes a core. Periodic tasks must not call all cores once for each drive.
 pub(super) async fn idle_cores_are_rarely_called(h: &Harness) {
-    const SECONDS: u64 = 10;
+    const SECONDS: u64 = 60;
     const CALLS_PER_SECOND_MAX: u64 = 8;
     write_all_shards(h).await;
     h.sleep_ms(2_000).await;
