@@ -16,7 +16,7 @@ use ashlar_proto::v1::policy_service_server::PolicyService;
 use ashlar_workflows as workflows;
 use ashlar_workflows::Client as _;
 use ashlar_workflows::lookup::{check_adopted, resolve_in, resource_id};
-use ashlar_workflows::policies::{ambiguous_name, policy_to_proto};
+use ashlar_workflows::policies::{find_own, policy_to_proto, select};
 use ashlar_workflows::scope::{Scope, relative_name};
 use prost_types::Timestamp;
 use tonic::{Request, Response, Status};
@@ -151,39 +151,17 @@ fn find_shared<'a>(state: &'a State, scope: &Scope, name: &str) -> Option<&'a Po
     assignments.any(|assignment| assignment.policy == *policy).then_some(policy.as_ref())
 }
 
-/// Returns the policies that belong to a volume and have this name.
-fn find_own<'a>(volume: &'a Volume, name: &str) -> Vec<&'a Policy> {
-    let all = volume.policies.iter().map(|assignment| assignment.policy.as_ref());
-    all.filter(|policy| policy.scope == PolicyScope::Own && policy.name == name).collect()
-}
-
-/// Returns the only one of the `candidates` for `name` that has the `target` of a request. That target need not exist,
-/// because a restored control plane learns of policies that are newer than its targets.
-fn select<'a>(
-    mut candidates: Vec<&'a Policy>,
-    name: &str,
-    target: Option<&str>,
-) -> Result<&'a Policy, Status> {
-    if let Some(target) = target {
-        let wanted = if target.is_empty() { None } else { Some(resource_id("backupTargets", target)?) };
-        candidates.retain(|policy| policy.target.as_deref() == wanted);
-    }
-    match candidates[..] {
-        [] => Err(not_found(name)),
-        [policy] => Ok(policy),
-        _ => Err(ambiguous_name(name, &candidates)),
-    }
-}
-
 /// Looks up a policy by its resource name, and by its target if that is given.
 fn resolve(state: &State, scope: &Scope, resource: &str, target: Option<&str>) -> Result<PolicyRef, Status> {
     let name = resource_id("policies", resource)?;
     let Some((volume, own_name)) = name.split_once('@') else {
-        let policy = select(Vec::from_iter(find_shared(state, scope, name)), name, target)?;
+        let policy = select(Vec::from_iter(find_shared(state, scope, name)), name, target)?
+            .ok_or_else(|| not_found(name))?;
         return Ok(PolicyRef::Shared(policy.key()));
     };
     let id = resolve_in(state, scope, volume)?;
-    let policy = select(find_own(check_adopted(state, id)?, own_name), name, target)?;
+    let policy = select(find_own(check_adopted(state, id)?, own_name), name, target)?
+        .ok_or_else(|| not_found(name))?;
     Ok(PolicyRef::own(id, policy))
 }
 

@@ -1,13 +1,12 @@
 //! Changes only those settings of a policy that a request names.
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::policies::{Policy, PolicyScope};
+use ashlar_control::policies::Policy;
 use ashlar_control::state::State;
 use ashlar_proto::v1;
 use tonic::Status;
 
-use super::{invalid, policy_to_proto};
-use crate::lookup::resource_id;
+use super::{find_own, invalid, policy_to_proto, select};
 
 const SCOPE_FIELDS: [&str; 3] = ["volumes", "labels", "cluster_default"];
 const TIMING_FIELDS: [&str; 2] = ["interval_seconds", "cron"];
@@ -59,23 +58,16 @@ impl<'a> Mask<'a> {
             None if project.is_empty() => display_name.clone(),
             None => format!("{project}/{display_name}"),
         };
-        let mut candidates = match volume.and_then(|id| state.volumes.get(&id)) {
-            Some(volume) => Vec::from_iter(volume.policies.iter().map(|assignment| &*assignment.policy)),
-            None => Vec::from_iter(state.policies.get(&name).map(|policy| &**policy)),
-        };
-        if volume.is_some() {
-            candidates.retain(|policy| policy.scope == PolicyScope::Own && policy.name == *display_name);
-            if self.names(&["target"]) {
-                let wanted =
-                    (!target.is_empty()).then(|| resource_id("backupTargets", target)).transpose()?;
-                candidates.retain(|policy| policy.target.as_deref() == wanted);
+        let found = match volume.and_then(|id| state.volumes.get(&id)) {
+            Some(volume) => {
+                select(find_own(volume, display_name), &name, self.names(&["target"]).then_some(target))?
             }
+            None => state.policies.get(&name).map(|policy| &**policy),
+        };
+        if found.is_none() {
+            self.check_complete(&name, volume.is_some())?;
         }
-        match candidates[..] {
-            [] => self.check_complete(&name, volume.is_some()).map(|()| None),
-            [policy] => Ok(Some(policy)),
-            _ => Err(ambiguous_name(&name, &candidates)),
-        }
+        Ok(found)
     }
 
     fn check_complete(self, name: &str, has_owner: bool) -> Result<(), Status> {
@@ -116,13 +108,4 @@ impl<'a> Mask<'a> {
             ..request.clone()
         }
     }
-}
-
-/// Returns the error for a name that several policies of a volume have.
-pub fn ambiguous_name(name: &str, candidates: &[&Policy]) -> Status {
-    let options = candidates.iter().map(|policy| match &policy.target {
-        Some(target) => format!("--target {target}"),
-        None => "--snapshots".to_owned(),
-    });
-    invalid(format!("several policies are named {name}; specify {}", Vec::from_iter(options).join(" or ")))
 }

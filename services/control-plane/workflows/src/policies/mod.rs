@@ -4,6 +4,7 @@
 //! control plane does.
 
 mod edit;
+mod selection;
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ use ashlar_proto::v1;
 use tonic::Status;
 
 use self::edit::Mask;
-pub use self::edit::ambiguous_name;
+pub use self::selection::{find_own, select};
 use crate::backups::select_writable;
 use crate::client::Client;
 use crate::execution::submit;
