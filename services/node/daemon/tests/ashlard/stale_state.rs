@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Read as _;
 
+use ashlar_initiator::HostError;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::AddDeviceRequest;
 use ashlar_proto::v1::VolumeHealth::{Degraded, Healthy};
@@ -15,7 +16,7 @@ use crate::devices::api;
 use crate::process::{Daemon, run, write};
 use crate::replication::{create_named, eventually};
 use crate::single_node::SingleNode;
-use crate::volumes::{device, temp_dir};
+use crate::volumes::{NSID, device, temp_dir, write_all};
 
 /// The first start after the rollback adopts the newer state from the devices and then fails. The next start must still
 /// detect the rollback.
@@ -118,7 +119,13 @@ fn forced_recovery_supersedes_the_state_on_a_missing_device() {
     node.plug_in(0);
     recover(&mut node, &["--accept-missing-devices"]);
     node.wait_for(Degraded);
-    node.write(5);
+    // Writes were lost. If the host was connected long enough to be on record, one Flush fails (PROTOCOL R37).
+    node.as_host(|queue| async move {
+        match queue.flush(NSID).await {
+            Ok(()) | Err(HostError::Command(_)) => write_all(&queue, 5).await,
+            Err(error) => Err(error),
+        }
+    });
     node.stop();
     node.plug_in(1);
     node.restart(Healthy);
